@@ -53,6 +53,7 @@ OF_ENGINES = {
     "engine": ["serve {port}", """serve {socket} --config '{"a": 1}'"""],
     "health": ["/health", "/ready"],
     "affinity": ["prompt", "header:X-User"],
+    "sessions": ["cookie", "header:X-Session", "field:task_id"],
 } | dict.fromkeys(["strict_health", "trust_forwarded", "redirect_root", "include_usage", "sticky_responses"], FLAGS)
 NEEDS = {
     "max_start_wait": "idle_timeout",

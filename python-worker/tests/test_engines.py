@@ -607,7 +607,7 @@ def test_dry_run_starts_the_engines(tmp_path: Path) -> None:
         ({"trust_forwarded": "no"}, "trust_forwarded must be True or False but you give 'no'"),
         ({"route": "v1"}, "expected a route that starts with '/'"),
         ({"route": "/metrics"}, "'/metrics' is reserved"),
-        ({"route": "/"}, 'is reserved: use a prefix, as in route="/app", strip="/app"'),
+        ({"sessions": "cookie:id"}, 'expected cookie, header:NAME or field:NAME, found "cookie:id"'),
         ({"route": "/used"}, "the route '/used' is already in use"),
     ],
 )

@@ -23,6 +23,7 @@ APP = {
     "name": "app",
     "engine": f"uvicorn app:app --app-dir {shlex.quote(str(SERVICES))} --uds {{socket}} --log-level warning",
 }
+SESSION_APP = APP["engine"].replace("app:app", "session_app:app")
 GENERATOR = {"name": "generator", "worker": "workers:Count", "max_concurrency": 64, "timeout": f"{TIMEOUT}s"}
 
 

@@ -65,7 +65,7 @@ pub const THIRD: Format = Format(3);
 /// `model_files` get paths and URLs, routes get `jobs`, and the revision log gets `stage_nodes`.
 pub const FOURTH: Format = Format(4);
 /// The fifth format, which is not released yet. It adds `conda`, the `timeout` of routes, attributes in lists of files, and
-/// `jobs_of` of keys.
+/// `jobs_of` of keys. Engines get `sessions` and the route `/`.
 pub const FIFTH: Format = Format(5);
 
 impl Default for Format {
@@ -165,7 +165,7 @@ pub fn feature_format(feature: Feature) -> Format {
         Feature::IncludeUsage | Feature::StickyResponses | Feature::Calls => FOURTH,
         Feature::ModelPaths | Feature::ModelUrls => FOURTH,
         Feature::RepoTypes | Feature::Preload | Feature::Jobs => FOURTH,
-        Feature::Conda => FIFTH,
+        Feature::Conda | Feature::Sessions | Feature::RootRoute => FIFTH,
         Feature::RouteTimeout | Feature::FileAttributes | Feature::KeySuccessors => FIFTH,
     }
 }
@@ -253,6 +253,7 @@ fn stage_format(stage: &StageSpec) -> Format {
         format_if(max_requests.is_some() || max_memory.is_some(), SECOND),
         format_if(max_concurrency.is_some() || engine.is_some(), SECOND),
         format_if(has_rules, THIRD),
+        format_if(stage.sessions().is_some(), feature_format(Feature::Sessions)),
         format_if(
             engine
                 .as_ref()
@@ -276,7 +277,7 @@ fn stage_format(stage: &StageSpec) -> Format {
 
 fn route_format(route: &RouteSpec) -> Format {
     let RouteSpec {
-        path: _,
+        path,
         stages: _,
         strip,
         methods,
@@ -287,6 +288,7 @@ fn route_format(route: &RouteSpec) -> Format {
     } = route;
     format_if(*public || !methods.is_empty() || !strip.is_empty(), SECOND)
         .max(format_if(!models.is_empty(), feature_format(Feature::Models)))
+        .max(format_if(path == "/", feature_format(Feature::RootRoute)))
         .max(format_if(jobs.is_some(), feature_format(Feature::Jobs)))
         .max(format_if(
             timeout.is_some(),

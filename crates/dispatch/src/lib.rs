@@ -22,6 +22,7 @@ mod traces;
 pub use dispatcher::Dispatcher;
 pub use dispatcher::backlog::UpstreamCredit;
 pub use dispatcher::config::StageConfig;
+pub use dispatcher::sessions::SessionTarget;
 pub use link::links::{Connect, Links};
 pub use metrics::DispatchMetrics;
 pub use metrics::stage::BatchMetrics;

@@ -14,10 +14,12 @@ use tokio::time::Instant;
 
 use crate::dispatcher::Dispatcher;
 use crate::dispatcher::config::StageConfig;
+use crate::dispatcher::sessions::SessionTarget;
 use crate::metrics::DispatchMetrics;
 use crate::metrics::stage::BatchMetrics;
 use crate::policy::credit::STARTING;
 use crate::policy::targets::TargetId;
+use crate::request::pin;
 use crate::target::Target;
 
 /// A dispatcher that is no longer needed is removed at the latest after the maximum duration of a request plus this
@@ -38,6 +40,8 @@ pub struct Registry {
 struct Inner {
     dispatchers: FxHashMap<StageKey, Arc<Dispatcher>>,
     windows: HashMap<StageKey, HashMap<TargetId, TargetWindow>>,
+    /// The newest open link to each node, by the [`pin::short_hash`] of its name.
+    links: HashMap<u32, SessionTarget>,
     /// Dispatchers that are no longer needed, each with the time at which it is removed even if it has requests.
     retiring: HashMap<StageKey, Instant>,
     /// Whether a task waits until the retiring dispatchers have finished.
@@ -160,6 +164,22 @@ impl Registry {
         }
     }
 
+    pub(crate) fn add_link(&self, id: TargetId, link: Arc<dyn Target>) {
+        self.inner
+            .write()
+            .links
+            .insert(pin::short_hash(link.name()), (id, link));
+    }
+
+    /// Returns the link to the node of a session, or the workers of `stage` if they are in this process.
+    pub fn session_target(&self, stage: StageKey, node: u32) -> Option<SessionTarget> {
+        let inner = self.inner.read();
+        inner.links.get(&node).cloned().or_else(|| {
+            let mut targets = inner.windows.get(&stage)?.iter();
+            targets.find_map(|(&id, (target, _))| target.name().is_empty().then(|| (id, target.clone())))
+        })
+    }
+
     /// Records that a replica of the stage is idle at a target.
     pub(crate) fn report_idle(&self, stage: StageKey, id: TargetId) {
         if let Some(dispatcher) = self.dispatcher(stage) {
@@ -238,6 +258,7 @@ impl Registry {
     /// Removes the windows of a target, and returns all dispatchers.
     fn forget_windows(&self, id: TargetId) -> Vec<Arc<Dispatcher>> {
         let mut inner = self.inner.write();
+        inner.links.retain(|_, (other, _)| *other != id);
         inner.windows.retain(|_, windows| {
             windows.remove(&id);
             !windows.is_empty()

@@ -68,6 +68,8 @@ pub enum ErrorCode {
     KeyParallelLimit = 25,
     /// The address of the client has its maximum number of requests whose body is still arriving.
     UploadLimit = 26,
+    /// The process that had the session of the request has ended.
+    SessionLost = 27,
 }
 
 /// Properties of an error code: one row of the table.
@@ -139,6 +141,7 @@ table! {
     KeyRateLimit,     "key_rate_limit",     429, false, Yes,   "the API key has exceeded its rate";
     KeyParallelLimit, "key_parallel_limit", 429, false, Yes,   "the API key has too many requests in progress";
     UploadLimit,      "upload_limit",       429, false, Yes,   "too many uploads from this address";
+    SessionLost,      "session_lost",       404, false, No,    "the replica of this session has stopped: start a new session";
 }
 
 impl ErrorCode {

@@ -65,6 +65,10 @@ pub enum Feature {
     KeySuccessors,
     /// [`PythonSource::conda`](crate::spec::PythonSource::conda).
     Conda,
+    /// [`EngineSpec::sessions`](crate::spec::EngineSpec::sessions).
+    Sessions,
+    /// An engine with the route `/`.
+    RootRoute,
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.
@@ -77,7 +81,7 @@ impl Feature {
     /// The last feature of 0.2.0. That release must run pipelines with its features, so they are not listed as required.
     const LAST_UNLISTED: Self = Self::ModelFiles;
 
-    const ALL: [Self; 26] = [
+    const ALL: [Self; 28] = [
         Self::Args,
         Self::MaxBatchCost,
         Self::SplitRequest,
@@ -104,6 +108,8 @@ impl Feature {
         Self::FileAttributes,
         Self::KeySuccessors,
         Self::Conda,
+        Self::Sessions,
+        Self::RootRoute,
     ];
 
     /// Returns the name in messages between processes, which never changes.
@@ -126,6 +132,8 @@ impl Feature {
             Self::ModelFiles => "model_files",
             Self::IncludeUsage => "include_usage",
             Self::StickyResponses => "sticky_responses",
+            Self::Sessions => "sessions",
+            Self::RootRoute => "route /",
             Self::Calls => "calls",
             Self::Conda => "conda",
             Self::Preload => "preload",
@@ -179,6 +187,8 @@ impl Feature {
             Self::ModelUrls => spec.model_files().any(|model| !model.url.is_empty()),
             Self::IncludeUsage => engines().any(|engine| engine.include_usage),
             Self::StickyResponses => engines().any(|engine| engine.sticky_responses),
+            Self::Sessions => engines().any(|engine| engine.sessions.is_some()),
+            Self::RootRoute => spec.routes.iter().any(|route| route.path == "/"),
             Self::Calls => spec.calls().next().is_some(),
             Self::Preload => spec.stages.iter().any(|stage| stage.preload),
             Self::Jobs => spec.has_jobs(),

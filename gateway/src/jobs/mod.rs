@@ -56,7 +56,7 @@ fn is_unclaimed(shared: &Shared, path: &str) -> bool {
     if shared.router.has_jobs.load(Ordering::Relaxed) {
         // An engine without jobs may have files and batches of its own.
         return route.is_none_or(|route| {
-            route.path != path && (route.jobs.is_some() || path.starts_with(api::PREFIX))
+            route.path != path && (route.jobs.is_some() || route.path == "/" || path.starts_with(api::PREFIX))
         });
     }
     // Results outlive their routes.

@@ -60,6 +60,10 @@ impl MergedDocument {
             }
         }
         for (path, item) in paths {
+            // The document of each script describes the gateway's own page at this path.
+            if path == "/" && item["summary"] == "Engine" {
+                self.paths.remove(&path);
+            }
             self.paths.entry(path).or_insert(item);
         }
         self.schemas.extend(schemas);

@@ -31,21 +31,29 @@ pub(super) async fn edit<T: Send + 'static>(
     request: &mut Inbound,
     decide: fn(&Object<'_>) -> Option<(Edit, T)>,
 ) -> Result<Option<T>, ErrorCode> {
+    let decide = move |body: &[u8]| {
+        let (edit, result) = decide(&Object::parse(&json::to_standard(body))?)?;
+        Some((vec![edit], result))
+    };
+    edit_bytes(shared, request, decide).await
+}
+
+/// Same as [`edit`], for any body.
+pub(super) async fn edit_bytes<T: Send + 'static>(
+    shared: &Shared,
+    request: &mut Inbound,
+    decide: impl FnOnce(&[u8]) -> Option<(Vec<Edit>, T)> + Send + 'static,
+) -> Result<Option<T>, ErrorCode> {
     let Some(body) = request.body.bytes().cloned() else {
         return Ok(None);
     };
-    let decided = run(body.clone(), move |body| {
-        decide(&Object::parse(&json::to_standard(body))?)
-    });
-    let Some((edit, result)) = decided.await? else {
+    let Some((edits, result)) = run(body.clone(), decide).await? else {
         return Ok(None);
     };
     let mut permit = MemoryPermit::default();
-    shared
-        .body_memory
-        .grow(&mut permit, body.len() + edit.1.len())
-        .await?;
-    let edited = run(body, |body| json::apply(body, [edit])).await?;
+    let added: usize = edits.iter().map(|edit| edit.1.len()).sum();
+    shared.body_memory.grow(&mut permit, body.len() + added).await?;
+    let edited = run(body, |body| json::apply(body, edits)).await?;
     if let Some(length) = request.head.headers.get_mut(CONTENT_LENGTH) {
         *length = edited.len().into();
     }

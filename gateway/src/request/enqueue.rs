@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hyper::{HeaderMap, Method};
 use mosec_dispatch::{
-    AffinityKey, Outcome, Payload, Request, Responder, ResponseSink, Returned, Stream, TracedStages, Tunnel,
-    affinity, crash_check, pin,
+    AffinityKey, Outcome, Payload, Request, Responder, ResponseSink, Returned, SessionTarget, Stream,
+    TracedStages, Tunnel, affinity, crash_check, pin,
 };
 use mosec_types::{ErrorCode, ReplicaId, RequestId};
 use tokio::sync::{mpsc, oneshot};
@@ -68,10 +68,12 @@ pub(super) fn enqueue(
             }
         });
         let dispatcher = router.dispatchers.dispatcher(route.first_stage);
-        let rejected = match &dispatcher {
-            None => Some((request, ErrorCode::NoReplica)),
-            Some(dispatcher) if received.was_queued => dispatcher.resubmit(request),
-            Some(dispatcher) => dispatcher.try_submit(request),
+        let target = received.session.as_ref().and_then(|it| it.target.as_ref());
+        let rejected = match (&dispatcher, target) {
+            (None, _) => Some((request, ErrorCode::NoReplica)),
+            (Some(dispatcher), Some(target)) => dispatcher.submit_to(target, request),
+            (Some(dispatcher), None) if received.was_queued => dispatcher.resubmit(request),
+            (Some(dispatcher), None) => dispatcher.try_submit(request),
         };
         let Some((request, code)) = rejected else {
             return Ok(response);
@@ -114,11 +116,21 @@ pub(super) struct ReceivedRequest {
     /// Whether a queue has accepted the request before. If so, other queues accept it even if they are full.
     was_queued: bool,
     /// Number of replicas that failed while they had the request.
-    losses: u8,
+    pub(super) losses: u8,
     pub(super) affinity: Option<AffinityKey>,
     /// Whether only one replica can serve the request.
     pub(super) is_pinned: bool,
+    pub(super) session: Option<Box<Session>>,
     origin: Origin,
+}
+
+/// The way to the only process that may get a request.
+pub(super) struct Session {
+    pub(super) node: u32,
+    /// Set before each attempt.
+    pub(super) target: Option<SessionTarget>,
+    /// Whether the request begins a new session if this one is lost.
+    may_restart: bool,
 }
 
 impl ReceivedRequest {
@@ -138,6 +150,7 @@ impl ReceivedRequest {
             losses: 0,
             affinity: None,
             is_pinned: false,
+            session: None,
             origin: request.origin.clone(),
         }
     }
@@ -154,6 +167,39 @@ impl ReceivedRequest {
         self.is_pinned = place.is_some();
         self.affinity = place.map(|_| affinity::key_of(line.as_bytes())).or(self.affinity);
         self.first_lines = [&self.first_lines, line.as_bytes()].concat().into();
+    }
+
+    /// Lets only the process of `owner` serve the request, if it names one.
+    pub(super) fn bind_to_session(&mut self, route: &Route, owner: pin::Owner, may_restart: bool) {
+        let Some(pin::Process { node, .. }) = owner.process else {
+            return;
+        };
+        let line = pin::session_line(owner, &pin::scope(&route.pipeline, route.last_stage));
+        self.session = Some(Box::new(Session {
+            node,
+            target: None,
+            may_restart,
+        }));
+        (self.is_pinned, self.affinity) = (true, Some(affinity::key_of(line.as_bytes())));
+        self.first_lines = [&self.first_lines, line.as_bytes()].concat().into();
+    }
+
+    /// Lets any replica serve the request of a lost session. Returns false if it has to fail instead.
+    pub(super) fn restart_session(
+        &mut self,
+        router: &Router,
+        route: &mut Arc<Route>,
+        headers: &HeaderMap,
+    ) -> bool {
+        if self.session.take_if(|it| it.may_restart).is_none() {
+            return false;
+        }
+        // Without a key, the lines that pin the request have no effect.
+        (self.is_pinned, self.affinity) = (false, None);
+        router
+            .select_successor(route, &self.method, headers)
+            .map(|next| *route = next)
+            .is_ok()
     }
 
     pub(super) fn deadline(&self, route: &Route) -> Instant {

@@ -21,6 +21,7 @@ mod models;
 pub(crate) mod receive;
 mod response_id;
 pub(crate) mod route_settings;
+mod session_id;
 mod stream;
 
 use std::sync::Arc;

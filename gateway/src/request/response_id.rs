@@ -1,20 +1,13 @@
 //! IDs of stored responses that name their replica, such as `resp_abc-mosec-7-0-2` (ADR 22). Pure.
 
-use mosec_types::{ReplicaId, Revision, StageIndex, StageKey};
+use mosec_dispatch::pin::Owner;
 use serde_json::Value;
 
 use crate::http::edited_body::Editor;
 use crate::http::json::{self, Edit, Object};
 
-const SEPARATOR: &str = "-mosec-";
+pub(super) const SEPARATOR: &str = "-mosec-";
 const PREVIOUS: &str = "previous_response_id";
-
-/// The replica that has stored a response. As an [`Editor`], it adds itself to the IDs in this response.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Owner {
-    pub(super) stage: StageKey,
-    pub(super) replica: ReplicaId,
-}
 
 /// Returns whether a path belongs to OpenAI's Responses API.
 pub(super) fn is_api_path(path: &str) -> bool {
@@ -37,35 +30,22 @@ pub(super) fn split_body(request: &Object<'_>) -> Option<(Edit, Owner)> {
 }
 
 fn split(id: &str) -> Option<(&str, Owner)> {
-    let (id, numbers) = id.rsplit_once(SEPARATOR)?;
-    let mut numbers = numbers.splitn(3, '-');
-    let stage = StageKey {
-        revision: Revision(numbers.next()?.parse().ok()?),
-        stage: StageIndex(numbers.next()?.parse().ok()?),
-    };
-    Some((
-        id,
-        Owner {
-            stage,
-            replica: ReplicaId(numbers.next()?.parse().ok()?),
-        },
-    ))
+    let (id, owner) = id.rsplit_once(SEPARATOR)?;
+    Some((id, Owner::parse(owner)?))
 }
 
-impl Owner {
-    fn add_to(self, object: &Object<'_>, field: &str) -> Option<Edit> {
-        let (id, StageKey { revision, stage }) = (object.get::<String>(field)?, self.stage);
-        let id = format!("{id}{SEPARATOR}{}-{}-{}", revision.0, stage.0, self.replica.0);
-        Some(object.set(field, Value::from(id)))
-    }
+fn add_owner(owner: Owner, object: &Object<'_>, field: &str) -> Option<Edit> {
+    let id: String = object.get(field)?;
+    Some(object.set(field, Value::from(format!("{id}{SEPARATOR}{owner}"))))
 }
 
+/// Adds the owner to the IDs in its response.
 impl Editor for Owner {
     fn edit(&mut self, message: &[u8], json: &[u8], out: &mut Vec<u8>) {
         let edits = Object::parse(json).map(|outer| {
             // Events contain the response.
             let response = outer.object("response").unwrap_or(outer);
-            ["id", "response_id", PREVIOUS].map(|field| self.add_to(&response, field))
+            ["id", "response_id", PREVIOUS].map(|field| add_owner(*self, &response, field))
         });
         out.extend(json::apply(message, edits.into_iter().flatten().flatten()));
     }

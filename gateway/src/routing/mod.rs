@@ -4,6 +4,7 @@ mod fallback;
 pub(crate) mod models;
 mod readiness;
 pub(crate) mod route;
+pub(crate) mod sessions;
 pub(crate) mod table;
 pub(crate) mod topology;
 pub(crate) mod weighted;
@@ -20,6 +21,7 @@ use tokio::time::Instant;
 
 use self::readiness::UnreadyStages;
 use self::route::{Route, stage_name};
+use self::sessions::SessionNodes;
 use self::table::RouteTable;
 use crate::metrics::revision::Families;
 use crate::on_demand::Gates;
@@ -35,6 +37,7 @@ pub(crate) struct Router {
     pub(crate) dispatchers: Registry,
     pub(crate) gates: Gates,
     pub(crate) unready_stages: UnreadyStages,
+    pub(crate) session_nodes: SessionNodes,
     families: Arc<Families>,
     replica_grace: Duration,
 }
@@ -53,6 +56,7 @@ impl Router {
             dispatchers,
             gates,
             unready_stages: UnreadyStages::default(),
+            session_nodes: SessionNodes::default(),
             families,
             replica_grace,
         }

@@ -8,6 +8,17 @@ use mosec_types::spec::contains_path;
 use super::route::Route;
 use super::weighted::{PathRoutes, WeightedRoute};
 
+/// Returns whether the engine at `parent` gets a path. `forms`: the path, and the same path decoded.
+pub(super) fn engine_gets(parent: &str, forms: [&str; 2]) -> bool {
+    if parent == "/" {
+        let is_page = |path: &&str| {
+            *path == "/metrics" || contains_path("/openapi", path) || contains_path("/mosec", path)
+        };
+        return !forms.iter().any(is_page);
+    }
+    forms.iter().any(|path| contains_path(parent, path))
+}
+
 /// All routes with models in a topology.
 #[derive(Default)]
 pub(crate) struct ModelTable {
@@ -52,7 +63,7 @@ impl ModelTable {
     pub(super) fn candidates(&self, forms: [&str; 2]) -> Option<Candidates> {
         let matches = self.paths.iter().filter_map(|shared| {
             let is_exact = forms.contains(&shared.path.as_str());
-            let is_below = shared.has_engine && forms.iter().any(|path| contains_path(&shared.path, path));
+            let is_below = shared.has_engine && engine_gets(&shared.path, forms);
             (is_exact || is_below).then(|| Match {
                 shared: shared.clone(),
                 is_exact,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use hyper::Method;
 use hyper::header::{HeaderName, HeaderValue};
 use mosec_types::feature::UnmetFeature;
-use mosec_types::spec::{Affinity, Delivery, EngineRules, EngineSpec, JobSpec};
+use mosec_types::spec::{Affinity, Delivery, EngineRules, EngineSpec, JobSpec, Sessions};
 use mosec_types::topology::Deployment;
 use mosec_types::{
     ErrorCode, NodeId, PipelineSpec, ReplicaId, RouteIndex, RouteSpec, StageIndex, StageKey, StageSpec,
@@ -178,6 +178,10 @@ impl Route {
 
     pub(crate) fn affinity(&self) -> Option<&Affinity> {
         self.engine()?.affinity.as_ref()
+    }
+
+    pub(crate) fn sessions(&self) -> Option<&Sessions> {
+        self.engine()?.sessions.as_ref()
     }
 
     pub(crate) fn has_sticky_responses(&self) -> bool {

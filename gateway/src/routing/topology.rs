@@ -25,6 +25,7 @@ pub(crate) async fn follow(
     stop: CancellationToken,
 ) {
     let mut was_received = false;
+    let mut session_nodes = router.session_nodes.used.subscribe();
     loop {
         let current = {
             let current = topology.borrow_and_update();
@@ -46,6 +47,7 @@ pub(crate) async fn follow(
                 }
                 was_received = true;
             }
+            Ok(()) = session_nodes.changed() => {}
             never = router.move_queued_requests(&current) => match never {},
             () = stop.cancelled() => return,
         }
@@ -64,7 +66,10 @@ pub(crate) fn apply(router: &Router, keys: &Keys, topology: &Topology, links: Op
         }
     }
     if let Some(links) = links {
-        links.follow(topology, first_stage_nodes(topology));
+        links.follow(
+            topology,
+            [first_stage_nodes(topology), router.session_nodes.follow(topology)].concat(),
+        );
     }
     tracing::debug!(version = topology.version, "topology applied");
     keys.apply(&topology.keys);

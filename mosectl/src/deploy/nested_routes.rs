@@ -22,7 +22,8 @@ fn find(inner: &PipelineSpec, outer: &PipelineSpec) -> Option<String> {
             .and_then(|stage| outer.stage(stage))
             .is_some_and(|stage| stage.engine.is_some())
     };
-    outer.routes.iter().filter(is_engine).find_map(|engine| {
+    // An app at the root is meant to get only the paths that no other route has.
+    outer.routes.iter().filter(is_engine).filter(|route| route.path != "/").find_map(|engine| {
         let is_nested = |route: &&RouteSpec| {
             route.models.is_empty() != engine.models.is_empty() && route.path != engine.path && contains_path(&engine.path, &route.path)
         };

@@ -4,7 +4,7 @@ use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mosec_types::spec::{Affinity, Batching, Delivery};
+use mosec_types::spec::{Affinity, Batching, Delivery, Sessions};
 use mosec_types::{KeyPolicy, PipelineName, units};
 
 use super::problem::Problem;
@@ -337,6 +337,12 @@ impl FromNode for PipelineName {
 }
 
 impl FromNode for Affinity {
+    fn read(reader: &mut Reader, path: &str, node: &Node) -> Option<Self> {
+        read_converted(reader, path, node)
+    }
+}
+
+impl FromNode for Sessions {
     fn read(reader: &mut Reader, path: &str, node: &Node) -> Option<Self> {
         read_converted(reader, path, node)
     }

@@ -14,6 +14,7 @@ mod parts;
 pub(crate) mod queue;
 pub(crate) mod replicas;
 pub(crate) mod retries;
+mod sessions;
 mod sharing;
 mod suspects;
 pub(crate) mod worker;
@@ -75,6 +76,8 @@ pub(crate) struct Pool {
 struct State {
     /// Workers that accept batches, in the order in which they got their last ones.
     ready: Vec<Arc<Worker>>,
+    /// Workers that accept only the requests of their [`sessions`].
+    leaving: Vec<Arc<Worker>>,
     /// Requests for which no worker had capacity.
     queue: Queue<QueuedRequest>,
     /// Requests that may have caused a worker to fail, oldest first. Each runs in a batch of its own, before the requests in

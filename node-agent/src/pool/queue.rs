@@ -56,8 +56,19 @@ impl Pool {
             let queued_at = Instant::now();
             state.last_arrival = Some(queued_at);
             let max_queued = self.limits.max_requests.saturating_mul(MAX_QUEUED_BATCHES);
-            if state.ready.is_empty() || state.is_closed() || state.queue.len() + requests.len() > max_queued
-            {
+            let is_full = state.queue.len() + requests.len() > max_queued;
+            if let Some(session) = requests.first().and_then(|request| request.session()) {
+                let is_lost = state.worker_of_session(session).is_none();
+                if is_lost || is_full {
+                    drop(state);
+                    let code = if is_lost {
+                        ErrorCode::SessionLost
+                    } else {
+                        ErrorCode::QueueFull
+                    };
+                    return requests.into_iter().for_each(|request| request.fail(code));
+                }
+            } else if state.ready.is_empty() || state.is_closed() || is_full {
                 drop(state);
                 return owner.return_requests(requests, FailureCause::Rejected);
             }
@@ -166,10 +177,11 @@ impl Pool {
             max_requests: self.size_beside_jobs(state)?,
             ..self.limits
         };
-        let can_run = |queued: &_| {
-            state
-                .pinned_worker(queued)
-                .is_none_or(|worker| worker.has_free_place())
+        let can_run = |queued: &QueuedRequest| match state.pinned_worker(queued) {
+            Some(worker) => worker.has_free_place(),
+            // A request for the open workers must not hold up the sessions of the others.
+            None if !state.leaving.is_empty() && !state.open_workers().any(|it| it.has_free_place()) => false,
+            None => queued.request.session().is_none(),
         };
         let (first, queued) = state.queue.next(self.limits.max_requests, can_run)?;
         let (pinned, affinity) = (state.pinned_worker(queued).cloned(), queued.request.affinity);
@@ -311,6 +323,9 @@ impl State {
 
     /// Returns the worker for which a request waits, if it is ready.
     fn pinned_worker(&self, queued: &QueuedRequest) -> Option<&Arc<Worker>> {
+        if let Some(owner) = queued.request.session() {
+            return self.worker_of_session(owner);
+        }
         let replica = queued.request.pin()?.replica;
         self.open_workers().find(|worker| worker.replica == replica)
     }

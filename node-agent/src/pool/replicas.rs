@@ -47,9 +47,13 @@ impl Pool {
         {
             let mut state = self.state.lock();
             state.ready.retain(|other| !Arc::ptr_eq(other, worker));
+            state.leaving.retain(|other| !Arc::ptr_eq(other, worker));
             self.apply_standings(&state);
         }
         self.publish_window();
+        if let Some(&owner) = worker.owner.get() {
+            self.fail_sessions(owner);
+        }
         // Without a ready worker, requests do not wait on this node.
         self.return_queue_if(|state| state.ready.is_empty() || state.is_closed());
     }

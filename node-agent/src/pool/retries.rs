@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use mosec_dispatch::Payload;
 use mosec_dispatch::retry::{self, Blame, FailureCause, RetryDecision, WorkerEnd};
+use mosec_types::ErrorCode;
 use tokio::time::Instant;
 
 use super::worker::Worker;
@@ -154,14 +155,14 @@ impl Pool {
         self.requeue(moved);
     }
 
-    /// Returns the requests in the queue to their owners if `condition` is true.
+    /// Returns the requests in the queue to their owners if `condition` is true. Those of sessions stay.
     pub(super) fn return_queue_if(&self, condition: impl FnOnce(&State) -> bool) {
         let returned = {
             let mut state = self.state.lock();
             if !condition(&state) {
                 return;
             }
-            state.queue.extract(|_| true)
+            state.queue.extract(|queued| queued.request.session().is_none())
         };
         self.metrics.queue_requests.sub(returned.len() as i64);
         return_to_owners(returned, FailureCause::Rejected);
@@ -178,6 +179,7 @@ impl Pool {
         for mut queued in requests {
             match retry::decide(&mut queued.request, cause, &self.retry_policy, now) {
                 RetryDecision::Fail(code) => queued.request.fail(code),
+                _ if queued.request.session().is_some() => queued.request.fail(ErrorCode::SessionLost),
                 decision => {
                     queued.runs_alone |= decision == RetryDecision::RetryAlone;
                     queued.collected = None;

@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::plan::{self, ReplicaKey};
 use crate::agent::Agent;
 use crate::gpus::Device;
+use crate::pool::Pool;
 use crate::supervisor::{Replica, Shared, ShutdownTokens, Templates, supervise};
 
 /// Time for a killed process on a lost GPU to end. It may hang in the driver forever, and its requests must not wait for that.
@@ -35,6 +36,8 @@ struct Replicas {
 /// A replica that has a supervisor task.
 struct RunningReplica {
     shutdown: ShutdownTokens,
+    /// Whether the replica only stays for its sessions.
+    is_leaving: watch::Sender<bool>,
     task: tokio::task::Id,
     /// GPUs that the replica uses until its task has ended.
     gpus: GpuShares,
@@ -130,10 +133,14 @@ impl Replicas {
             .map(|&(stage, _)| stage)
             .collect();
         self.templates.end_unneeded(topology, &self.agent.config, &used);
-        for key in plan.stop {
-            // `handle_end` removes the entry when the supervisor has ended.
-            if let Some(running) = self.running.get(&key) {
+        // `handle_end` removes an entry when its supervisor has ended.
+        for (&key, running) in &self.running {
+            let keeps_sessions = |pool: Arc<Pool>| plan::keeps_sessions(topology, &pool.spec, key.0);
+            let is_leaving = plan.stop.contains(&key);
+            if is_leaving && !self.agent.pool(key.0).is_some_and(keeps_sessions) {
                 self.stop(topology, key, running);
+            } else {
+                running.is_leaving.send_replace(is_leaving);
             }
         }
         self.stop_replicas_on_wrong_gpus(topology);
@@ -170,7 +177,10 @@ impl Replicas {
 
     fn stopping_gpus(&self) -> BTreeMap<u32, u32> {
         let mut shares = BTreeMap::new();
-        let stopping = self.running.values().filter(|it| it.shutdown.stop.is_cancelled());
+        let stopping = self
+            .running
+            .values()
+            .filter(|it| it.shutdown.stop.is_cancelled() || *it.is_leaving.borrow());
         for &(gpu, share) in stopping.flat_map(|it| &it.gpus) {
             *shares.entry(gpu).or_default() += share;
         }
@@ -205,6 +215,10 @@ impl Replicas {
         let shutdown = ShutdownTokens::new(&evict);
         let (tokens, lost, board) = (shutdown.clone(), gpu_lost.clone(), self.agent.board.clone());
         let templates = self.templates.clone();
+        let is_leaving = watch::Sender::new(false);
+        let sessions = replica
+            .clone()
+            .stop_after_sessions(is_leaving.subscribe(), shutdown.clone());
         let task = self.tasks.spawn(async move {
             let abandon = async {
                 lost.cancelled().await;
@@ -214,6 +228,7 @@ impl Replicas {
             };
             tokio::select! {
                 () = supervise(replica, templates, tokens) => {}
+                never = sessions => match never {},
                 // Dropping the supervisor retries its requests.
                 () = abandon => board.remove(key, id),
             }
@@ -223,6 +238,7 @@ impl Replicas {
             (key, id),
             RunningReplica {
                 shutdown,
+                is_leaving,
                 task: task.id(),
                 gpus,
                 gpu_lost,

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use mosec_types::topology::{Deployment, Node};
-use mosec_types::{NodeId, ReplicaId, Revision, StageKey, Topology};
+use mosec_types::topology::{Deployment, Node, Phase};
+use mosec_types::{NodeId, PipelineSpec, ReplicaId, Revision, StageKey, Topology};
 
 /// Identifies a replica among all stages.
 pub(crate) type ReplicaKey = (StageKey, ReplicaId);
@@ -56,6 +56,24 @@ fn placed_replicas(
         })
     });
     placements.collect()
+}
+
+/// Returns whether a replica without a placement should keep serving its sessions.
+///
+/// Other replicas must take the new sessions. Otherwise, the pipeline stops, or an update in place needs the resources.
+pub(crate) fn keeps_sessions(topology: &Topology, spec: &PipelineSpec, key: StageKey) -> bool {
+    let Some(own) = spec.stage(key.stage).filter(|it| it.sessions().is_some()) else {
+        return false;
+    };
+    let has_failed = |it: &Deployment| matches!(it.phase, Phase::Failed { .. });
+    let takes_over = |it: &Deployment| {
+        it.spec.name == spec.name
+            && it.phase.accepts_requests()
+            && it.stages().any(|(index, stage)| {
+                stage.name == own.name && stage.sessions().is_some() && !it.nodes_of(index).is_empty()
+            })
+    };
+    !topology.deployment(key.revision).is_some_and(has_failed) && topology.deployments.iter().any(takes_over)
 }
 
 /// Returns all stages that follow another one on a route, or that are called. Agents send requests only to these stages.

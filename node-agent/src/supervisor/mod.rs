@@ -17,6 +17,7 @@ mod replica;
 mod run;
 mod run_end;
 mod secrets;
+mod sessions;
 mod setup;
 mod shared;
 mod starts;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_dispatch::retry::FailureCause;
-use mosec_dispatch::{DispatchedBatch, Origin, Payload, Request, Responder, Stream, Target};
-use mosec_types::ErrorCode;
+use mosec_dispatch::{DispatchedBatch, Origin, Payload, Request, Responder, Stream, Target, pin};
+use mosec_types::{ErrorCode, RouteIndex};
 use mosec_wire::link::frame::{Frame, FrameError};
 use mosec_wire::link::transport::{CloseCode, Connection, FrameSender};
 use mosec_wire::{Batch, Item, LinkError};
@@ -98,7 +98,7 @@ pub async fn serve_link(
             }
         };
         match frame {
-            Ok(Some(Frame::Batch(batch))) => {
+            Ok(Some(Frame::Batch(mut batch))) => {
                 let is_allowed = may_send(&agent, &batch, upstream);
                 if !is_allowed {
                     agent.metrics.rejected_batches.inc();
@@ -109,9 +109,10 @@ pub async fn serve_link(
                         );
                     }
                 }
-                let pool = agent
-                    .pool(batch.stage)
-                    .filter(|_| !(is_draining && outdated.is_cancelled()));
+                let pool = match is_draining && outdated.is_cancelled() {
+                    true => Err(ErrorCode::UnknownStage),
+                    false => find_pool(&agent, &mut batch),
+                };
                 handle_batch(pool, batch, is_allowed, &batches, &sender);
             }
             Ok(Some(Frame::Cancel { batch, items })) => batches.cancel(batch, &items),
@@ -167,9 +168,32 @@ fn may_send(agent: &Agent, batch: &Batch, upstream: Upstream) -> bool {
     batch.items.iter().all(|item| expected(item) == Some(upstream))
 }
 
+/// Returns the pool for a batch. That of a session may belong to a revision that the gateway no longer knows.
+fn find_pool(agent: &Agent, batch: &mut Batch) -> Result<Arc<Pool>, ErrorCode> {
+    if let [item] = &mut batch.items[..]
+        && item.affinity.is_some()
+        && let Some((owner, scope)) = pin::find_session(&item.headers)
+    {
+        // The owner comes from the client, and the scope from the route that has admitted the request.
+        let stage = owner.stage.stage;
+        let pool = agent
+            .pool(owner.stage)
+            .filter(|pool| pin::scope(&pool.spec, stage) == scope);
+        let pool = pool.ok_or(ErrorCode::SessionLost)?;
+        if owner.stage != batch.stage {
+            let route = (0..)
+                .zip(&pool.spec.routes)
+                .find(|(_, route)| route.first() == Some(stage));
+            item.route = RouteIndex(route.ok_or(ErrorCode::SessionLost)?.0);
+        }
+        return Ok(pool);
+    }
+    agent.pool(batch.stage).ok_or(ErrorCode::UnknownStage)
+}
+
 /// Passes a batch to the workers of its stage, or rejects it.
 fn handle_batch(
-    pool: Option<Arc<Pool>>,
+    pool: Result<Arc<Pool>, ErrorCode>,
     batch: Batch,
     is_allowed: bool,
     batches: &Arc<IncomingBatches>,
@@ -211,7 +235,7 @@ fn handle_batch(
                 request.respond(ErrorCode::Internal, text.clone());
             }
         }
-        Some(pool) => PoolTarget(pool).send(DispatchedBatch {
+        Ok(pool) => PoolTarget(pool).send(DispatchedBatch {
             stage,
             requests,
             owner: Arc::new(RemoteOwner {
@@ -222,9 +246,10 @@ fn handle_batch(
             collected: None,
             part,
         }),
+        Err(code @ ErrorCode::SessionLost) => requests.into_iter().for_each(|request| request.fail(code)),
         // The upstream has an older or newer topology than this agent, or the link is outdated.
-        None => requests
+        Err(code) => requests
             .into_iter()
-            .for_each(|request| request.return_to_sender(FailureCause::Rejected, ErrorCode::UnknownStage)),
+            .for_each(|request| request.return_to_sender(FailureCause::Rejected, code)),
     }
 }

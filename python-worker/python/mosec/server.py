@@ -19,7 +19,7 @@ from mosec._options.stage import CONCURRENCY_NOT_SET, GPUS_NOT_SET, NUM_NOT_SET,
 from mosec._service import set_up
 from mosec._service.daemons import Daemons, Process
 from mosec._service.pipeline import PipelineSettings
-from mosec._service.routes import Routes, engine_paths, to_paths
+from mosec._service.routes import Routes, to_paths
 from mosec._user_code import class_check, source
 from mosec.log import internal_logger
 from mosec.runtime import Runtime
@@ -202,6 +202,7 @@ class Server:
         model_files: ModelFiles | None = None,
         include_usage: bool = False,
         sticky_responses: bool = False,
+        sessions: str | None = None,
         replicas: int | None = None,
         max_replicas: int | None = None,
         target_load: str | None = None,
@@ -226,9 +227,10 @@ class Server:
         `strict_health`: a 4xx from `health` is an error; the default if you set `health`. `trust_forwarded`: any client
         may send `x-forwarded-*`. `redirect_root`: adds a slash if a browser opens the path `strip`. `include_usage`:
         counts the tokens of all streams. `sticky_responses`: sends `previous_response_id` to the server that has the
-        response. `append_worker` describes the rest.
+        response. `sessions`: keeps each session on its server, by a "cookie" of the gateway, or by the server's ID in
+        "header:NAME" or "field:NAME". `append_worker` describes the rest.
         """
-        paths = engine_paths(route)
+        paths = to_paths(route, is_engine=True)
         engine = Engine(**select(Engine, locals()))
         self._routes.append_engine(engine, paths, models, public)
         self._routes.set_jobs(paths, models, jobs)

@@ -10,6 +10,7 @@ mod overload_log;
 mod parts;
 mod scaling;
 mod sent_batch;
+pub(crate) mod sessions;
 mod state;
 
 use std::sync::atomic::{AtomicUsize, Ordering};

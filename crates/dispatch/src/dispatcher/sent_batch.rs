@@ -63,6 +63,7 @@ impl BatchOwner for SentBatch {
         let state = dispatcher.state.lock();
         let has_successor = (state.is_draining() || state.has_fallback) && request.responder.can_resend();
         dispatcher.config.retry_policy.permits_recall(request)
+            && request.session().is_none()
             && (has_successor || (!state.is_closed && state.targets.has_open_window()))
     }
 
@@ -160,7 +161,7 @@ impl Dispatcher {
                 if !keeps_waiting {
                     request.arrived = now;
                 }
-                if state.is_draining() && can_migrate(&request, now) {
+                if request.session().is_some() || (state.is_draining() && can_migrate(&request, now)) {
                     actions.migrated.push(request);
                     continue;
                 }

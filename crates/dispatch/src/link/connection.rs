@@ -88,6 +88,7 @@ async fn receive(
     has_drained: &mut bool,
 ) -> LinkError {
     let target: Arc<dyn Target> = link.clone();
+    registry.add_link(id, target.clone());
     let mut check = tokio::time::interval(CHECK_INTERVAL);
     // If this process was suspended, the missed checks are skipped. Frames that arrived in the meantime are read before
     // further checks, so that the link does not seem silent.

@@ -46,6 +46,9 @@ pub struct EngineSpec {
     /// Whether the IDs of stored responses name their replica, so that later requests reach it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub sticky_responses: bool,
+    /// If set, all requests of a session reach the process that has begun it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sessions: Option<Sessions>,
 }
 
 /// Rules that release 0.1.0 did not have. They are off in its revisions, and its processes ignore them.
@@ -118,6 +121,45 @@ impl From<Affinity> for String {
     }
 }
 
+/// The place in which responses name a session.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum Sessions {
+    /// A cookie that the gateway sets.
+    Cookie,
+    /// The engine's header with this name.
+    Header(String),
+    /// The engine's JSON field with this name.
+    Field(String),
+}
+
+impl TryFrom<String> for Sessions {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        let (kind, name) = text.split_once(':').unwrap_or_default();
+        let is_name = is_header_name(&name.to_ascii_lowercase());
+        match kind.to_ascii_lowercase().as_str() {
+            "header" if is_name => Ok(Self::Header(name.into())),
+            "field" if is_name => Ok(Self::Field(name.into())),
+            _ if text.eq_ignore_ascii_case("cookie") => Ok(Self::Cookie),
+            _ => Err(format!(
+                "expected cookie, header:NAME or field:NAME, found {text:?}"
+            )),
+        }
+    }
+}
+
+impl From<Sessions> for String {
+    fn from(sessions: Sessions) -> Self {
+        match sessions {
+            Sessions::Cookie => "cookie".into(),
+            Sessions::Header(name) => format!("header:{name}"),
+            Sessions::Field(name) => format!("field:{name}"),
+        }
+    }
+}
+
 impl EngineSpec {
     /// Creates an engine with default settings.
     pub fn new(command: impl Into<String>) -> Self {
@@ -129,6 +171,7 @@ impl EngineSpec {
             rules: EngineRules::NEW,
             include_usage: false,
             sticky_responses: false,
+            sessions: None,
         }
     }
 

@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 pub use self::calls::DEFAULT_CALLER_CONCURRENCY;
 pub use self::engine::{
     Affinity, DEFAULT_ENGINE_CONCURRENCY, DEFAULT_ENGINE_ROUTE, DEFAULT_ENGINE_TIMEOUT, DEFAULT_HEALTH_PATH,
-    DEFAULT_START_TIMEOUT, EngineRules, EngineSpec,
+    DEFAULT_START_TIMEOUT, EngineRules, EngineSpec, Sessions,
 };
 use self::header::is_header_name;
 pub use self::jobs::MAX_PARALLEL_JOBS;
@@ -293,6 +293,11 @@ impl PipelineSpec {
                     },
                 );
             }
+            problems.check(
+                route.path != "/" || route.stages.iter().any(has_engine),
+                &format!("routes[{index}].path"),
+                || "'/' is reserved, try another one: only an engine can have it".into(),
+            );
             problems.check(
                 route.strip.is_empty() || route.stages.is_empty() || route.stages.iter().any(has_engine),
                 &format!("routes[{index}].strip"),

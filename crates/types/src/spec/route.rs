@@ -13,7 +13,7 @@ use crate::id::StageIndex;
 #[serde(transparent)]
 pub struct RouteIndex(pub u16);
 
-/// Paths that the gateway serves itself.
+/// Paths that the gateway serves itself. An engine may take over `/`.
 pub const RESERVED_PATHS: &[&str] = &[
     "/",
     "/metrics",
@@ -86,9 +86,11 @@ impl RouteSpec {
                 )
             },
         );
-        problems.check(!RESERVED_PATHS.contains(&self.path.as_str()), &path, || {
-            format!("'{}' is reserved, try another one", self.path)
-        });
+        problems.check(
+            self.path == "/" || !RESERVED_PATHS.contains(&self.path.as_str()),
+            &path,
+            || format!("'{}' is reserved, try another one", self.path),
+        );
         problems.check(
             self.strip.is_empty() || contains_path(&self.strip, &self.path),
             &format!("{at}.strip"),

@@ -173,6 +173,10 @@ impl FromStr for Delivery {
 }
 
 impl StageSpec {
+    pub fn sessions(&self) -> Option<&super::engine::Sessions> {
+        self.engine.as_ref()?.sessions.as_ref()
+    }
+
     /// Creates a stage with one replica and MOSEC's defaults.
     pub fn new(name: impl Into<String>, module: impl Into<String>, class: impl Into<String>) -> Self {
         Self {

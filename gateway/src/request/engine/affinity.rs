@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use hyper::HeaderMap;
-use hyper::header::COOKIE;
 use mosec_dispatch::AffinityKey;
 use mosec_dispatch::affinity::key_of;
 use mosec_types::ErrorCode;
@@ -13,6 +12,7 @@ use serde::de::IgnoredAny;
 
 use super::request_body::ClientBody;
 use crate::http::json::{read, skip, to_standard};
+use crate::request::session_id::find_cookie;
 
 /// Size of the part of a body that is searched for a prompt. The request is not queued until it has arrived.
 const MAX_SCANNED_BYTES: usize = 64 * 1024;
@@ -40,18 +40,6 @@ pub(super) async fn find_key(
             find_prompt(&to_standard(&body.copy_start(MAX_SCANNED_BYTES))).map(key_of)
         }
     })
-}
-
-fn find_cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {
-    let values = headers.get_all(COOKIE).into_iter();
-    values
-        .flat_map(|value| value.as_bytes().split(|&byte| byte == b';'))
-        .find_map(|cookie| {
-            cookie
-                .trim_ascii()
-                .strip_prefix(name.as_bytes())?
-                .strip_prefix(b"=")
-        })
 }
 
 /// Returns the part of a JSON object that all turns of a conversation share. The end of the object may be missing.
@@ -93,6 +81,8 @@ fn start_of_value(json: &[u8]) -> &[u8] {
 
 #[cfg(test)]
 mod tests {
+    use hyper::header::COOKIE;
+
     use proptest::prelude::*;
     use serde_json::json;
 

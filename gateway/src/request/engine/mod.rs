@@ -72,6 +72,12 @@ pub(super) async fn handle(
             guard.count(status, status);
             response.into()
         }
+        Err(error) if error.code == ErrorCode::SessionLost => {
+            let route = guard.route.clone();
+            let mut reply = guard.fail(shared, id, &request.head.headers, error);
+            sticky::forget(&route, reply.response.headers_mut());
+            reply
+        }
         Err(error) => guard.fail(shared, id, &request.head.headers, error),
     }
 }

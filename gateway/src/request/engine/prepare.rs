@@ -36,7 +36,7 @@ pub(super) struct Prepared {
     pub(super) checks_crash: bool,
 }
 
-/// If the request names a stored response of another revision, updates `route`.
+/// If the request names a stored response or a session of another revision, updates `route`.
 pub(super) async fn prepare(
     shared: &Shared,
     route: &mut Arc<Route>,
@@ -45,8 +45,10 @@ pub(super) async fn prepare(
     request: &mut Inbound,
 ) -> Result<(Prepared, ReceivedRequest), ErrorCode> {
     let is_stored = route.is_engine() && response_id::is_api_path(request.head.uri.path());
-    let replica = match is_stored {
-        true => Box::pin(sticky::restore_ids(shared, route, request)).await?,
+    let may_have_owner =
+        is_stored || (route.is_engine() && (route.has_rollout || route.sessions().is_some()));
+    let owner = match may_have_owner {
+        true => Box::pin(sticky::restore_ids(shared, route, request, is_stored)).await?,
         false => None,
     };
     // The check comes second, because the path may have changed.
@@ -79,9 +81,16 @@ pub(super) async fn prepare(
     if let Some(affinity) = route.affinity() {
         received.affinity = affinity::find_key(affinity, headers, &body).await?;
     }
-    let is_sticky = is_stored && route.has_sticky_responses();
+    let is_sticky =
+        (is_stored && route.has_sticky_responses()) || (may_have_owner && route.sessions().is_some());
     if is_sticky {
-        received.ask_for_replica(route, replica);
+        received.affinity = received
+            .affinity
+            .or_else(|| sticky::key_of_browser(route, request));
+        received.ask_for_replica(route, owner.map(|it| it.replica));
+    }
+    if let Some(owner) = owner {
+        received.bind_to_session(route, owner, sticky::is_page_load(route, request));
     }
     // If a request crashes the model of vLLM, its server responds with 500 before it exits.
     let stage = route.pipeline.stage(route.last_stage);

@@ -1,70 +1,220 @@
-//! Sends requests about a stored response to the replica that has it, if the engine has `sticky_responses` (ADR 22).
+//! Sends requests to the replica that has their state, if the engine has `sticky_responses` or `sessions` (ADR 22, 86).
+//!
+//! Responses get the [`Owner`] in an ID or a cookie, and later requests bring it back. Engines see only their own IDs.
 
 use std::sync::Arc;
 
-use hyper::header::ACCEPT_ENCODING;
+use hyper::header::{
+    ACCEPT, ACCEPT_ENCODING, ACCESS_CONTROL_EXPOSE_HEADERS, CACHE_CONTROL, CONTENT_TYPE, HeaderName,
+    HeaderValue, SET_COOKIE, USER_AGENT,
+};
 use hyper::{HeaderMap, Method, StatusCode, Uri};
-use mosec_dispatch::pin;
+use mosec_dispatch::pin::{self, Owner};
+use mosec_dispatch::{AffinityKey, affinity};
+use mosec_types::spec::Sessions;
 use mosec_types::{ErrorCode, ReplicaId};
 
+use crate::http::response::{self, HttpResponse};
+use crate::http::{edited_body, json};
 use crate::request::body_work;
 use crate::request::inbound::Inbound;
 use crate::request::receive::{max_bytes, read_early};
-use crate::request::response_id::{self, Owner};
+use crate::request::response_id::{self, SEPARATOR};
+use crate::request::session_id::{self, FieldEditor};
 use crate::routing::route::Route;
 use crate::shared::Shared;
 
-/// Restores the engine's own IDs in a request of the Responses API. If they name a revision that still gets requests,
-/// changes `route` to it, and returns the replica.
+/// Restores the engine's own IDs in a request, and returns their owner. If its revision still gets requests, changes
+/// `route` to it. `is_stored`: whether the request is for the Responses API.
 pub(super) async fn restore_ids(
     shared: &Shared,
     route: &mut Arc<Route>,
     request: &mut Inbound,
-) -> Result<Option<ReplicaId>, ErrorCode> {
+    is_stored: bool,
+) -> Result<Option<Owner>, ErrorCode> {
     let mut revisions = shared.router.revisions_of(route);
-    revisions.retain(|other| other.has_sticky_responses());
-    if revisions.is_empty() {
-        return Ok(None);
+    revisions.retain(|other| other.has_sticky_responses() || other.sessions().is_some());
+    let mut owner = None;
+    if is_stored && revisions.iter().any(|other| other.has_sticky_responses()) {
+        owner = restore_response_id(shared, route, request).await?;
     }
-    request.head.headers.remove(ACCEPT_ENCODING);
-    let owner = if let Some((path, owner)) = response_id::split_path(request.head.uri.path()) {
-        request.head.uri = with_path(&request.head.uri, path).ok_or(ErrorCode::BadRequest)?;
-        Some(owner)
-    } else {
-        if request.head.method == Method::POST {
-            read_early(shared, request, max_bytes(route, false)).await?;
+    for other in &revisions {
+        owner = owner.or(restore_session_id(shared, other, request).await?);
+    }
+    Ok(owner.filter(|owner| {
+        let own = revisions.iter().find(|other| other.first_stage == owner.stage);
+        if let Some(own) = own {
+            route.clone_from(own);
         }
-        body_work::edit(shared, request, response_id::split_body).await?
-    };
-    Ok(owner.and_then(|owner| {
-        *route = revisions
-            .into_iter()
-            .find(|other| other.first_stage == owner.stage)?;
-        Some(owner.replica)
+        own.is_some() || owner.process.is_some()
     }))
 }
 
-fn with_path(uri: &Uri, mut path: String) -> Option<Uri> {
-    path.extend(uri.query().into_iter().flat_map(|query| ["?", query]));
+async fn restore_response_id(
+    shared: &Shared,
+    route: &Route,
+    request: &mut Inbound,
+) -> Result<Option<Owner>, ErrorCode> {
+    request.head.headers.remove(ACCEPT_ENCODING);
+    let uri = &mut request.head.uri;
+    if let Some((mut path, owner)) = response_id::split_path(uri.path()) {
+        path.extend(uri.query().into_iter().flat_map(|query| ["?", query]));
+        *uri = with_target(uri, path.as_bytes())?;
+        return Ok(Some(owner));
+    }
+    if request.head.method == Method::POST {
+        read_early(shared, request, max_bytes(route, false)).await?;
+    }
+    body_work::edit(shared, request, response_id::split_body).await
+}
+
+async fn restore_session_id(
+    shared: &Shared,
+    route: &Route,
+    request: &mut Inbound,
+) -> Result<Option<Owner>, ErrorCode> {
+    let restore = |text: &[u8]| Some(json::apply(text, session_id::split(text)?.0));
+    let head = &mut request.head;
+    let owner = session_id::in_head(route, head);
+    match route.sessions() {
+        Some(Sessions::Header(name)) => {
+            if let Some(value) = head.headers.get_mut(name)
+                && let Some(own) = restore(value.as_bytes())
+            {
+                *value = own.try_into().map_err(|_| ErrorCode::BadRequest)?;
+            }
+        }
+        Some(Sessions::Field(_)) => {
+            head.headers.remove(ACCEPT_ENCODING);
+            if let Some(own) = head
+                .uri
+                .path_and_query()
+                .and_then(|it| restore(it.as_str().as_bytes()))
+            {
+                head.uri = with_target(&head.uri, &own)?;
+            }
+            // Uploads keep streaming, and keep their bytes.
+            let is_text = is_json(&head.headers) || has_text(&head.headers, CONTENT_TYPE, "urlencoded");
+            let limit = max_bytes(route, false);
+            if is_text && request.body.length().is_none_or(|bytes| bytes <= limit as u64) {
+                read_early(shared, request, limit).await?;
+                return Ok(owner.or(body_work::edit_bytes(shared, request, session_id::split).await?));
+            }
+        }
+        Some(Sessions::Cookie) | None => {}
+    }
+    Ok(owner)
+}
+
+fn with_target(uri: &Uri, target: &[u8]) -> Result<Uri, ErrorCode> {
     let mut parts = uri.clone().into_parts();
-    parts.path_and_query = Some(path.parse().ok()?);
-    Uri::from_parts(parts).ok()
+    parts.path_and_query = Some(target.try_into().map_err(|_| ErrorCode::BadRequest)?);
+    Uri::from_parts(parts).map_err(|_| ErrorCode::BadRequest)
+}
+
+fn has_text(headers: &HeaderMap, name: HeaderName, part: &str) -> bool {
+    let value = headers.get(name).and_then(|value| value.to_str().ok());
+    value.is_some_and(|value| value.to_ascii_lowercase().contains(part))
+}
+
+/// Excludes streams of lines, such as `application/x-ndjson` and `application/jsonl`.
+fn is_json(headers: &HeaderMap) -> bool {
+    let mime = headers
+        .get(CONTENT_TYPE)
+        .and_then(|value| value.to_str().ok()?.split(';').next());
+    let format = mime.and_then(|mime| mime.trim().rsplit(['/', '+']).next());
+    format.is_some_and(|format| format.eq_ignore_ascii_case("json"))
+}
+
+/// Returns whether a browser loads a page. This begins a new session if that of its cookie is lost.
+pub(super) fn is_page_load(route: &Route, request: &Inbound) -> bool {
+    route.sessions() == Some(&Sessions::Cookie)
+        && request.head.method == Method::GET
+        && has_text(&request.head.headers, ACCEPT, "text/html")
+}
+
+/// Returns a key for the requests that a browser sends at the same time, before it has the cookie.
+pub(super) fn key_of_browser(route: &Route, request: &Inbound) -> Option<AffinityKey> {
+    let headers = &request.head.headers;
+    (route.sessions() == Some(&Sessions::Cookie) && has_text(headers, USER_AGENT, "mozilla/")).then(|| {
+        let address = headers.get("x-forwarded-for").ok_or(request.origin.peer);
+        affinity::key_of(format!("{address:?}{:?}", headers.get(USER_AGENT)).as_bytes())
+    })
 }
 
 /// Removes the header in which the agent names the replica of a response.
 pub(super) fn take_owner(route: &Route, headers: &mut HeaderMap) -> Option<Owner> {
-    let replica = ReplicaId(
-        headers
-            .remove(pin::RESPONSE_HEADER)?
-            .to_str()
-            .ok()?
-            .parse()
-            .ok()?,
-    );
-    route.has_sticky_responses().then_some(Owner {
-        stage: route.first_stage,
-        replica,
+    let value = headers.remove(pin::RESPONSE_HEADER)?;
+    let text = value.to_str().ok()?;
+    Owner::parse(text).or_else(|| {
+        Some(Owner {
+            stage: route.first_stage,
+            replica: ReplicaId(text.parse().ok()?),
+            process: None,
+        })
     })
+}
+
+/// Adds the owner to a response.
+pub(super) fn add_owner(
+    route: &Route,
+    request: &Inbound,
+    is_stored: bool,
+    owner: Owner,
+    mut response: HttpResponse,
+) -> HttpResponse {
+    if is_stored && route.has_sticky_responses() {
+        response = edited_body::edit(response, owner);
+    }
+    let has_json = is_json(response.headers()) || response::has_events(&response);
+    let is_whole = response.status() != StatusCode::PARTIAL_CONTENT;
+    let headers = response.headers_mut();
+    match route.sessions() {
+        Some(Sessions::Cookie) if session_id::in_head(route, &request.head) != Some(owner) => {
+            set_cookie(route, &owner.to_string(), headers);
+        }
+        Some(Sessions::Header(name)) => {
+            if let Some(value) = headers.get_mut(name)
+                && let Ok(id) = HeaderValue::try_from(
+                    [value.as_bytes(), format!("{SEPARATOR}{owner}").as_bytes()].concat(),
+                )
+                && let Ok(name) = HeaderValue::try_from(name)
+            {
+                *value = id;
+                headers.append(ACCESS_CONTROL_EXPOSE_HEADERS, name);
+            }
+        }
+        Some(Sessions::Field(name)) if has_json && is_whole => {
+            return edited_body::edit(
+                response,
+                FieldEditor {
+                    name: name.clone(),
+                    owner,
+                },
+            );
+        }
+        _ => {}
+    }
+    response
+}
+
+/// Deletes the cookie of a lost session, so that the next request begins a new one.
+pub(super) fn forget(route: &Route, headers: &mut HeaderMap) {
+    if route.sessions() == Some(&Sessions::Cookie) {
+        set_cookie(route, "; Max-Age=0", headers);
+    }
+}
+
+fn set_cookie(route: &Route, value: &str, headers: &mut HeaderMap) {
+    let cookie = format!(
+        "{}={value}; Path=/; HttpOnly; SameSite=Lax",
+        session_id::cookie_name(route)
+    );
+    if let Ok(cookie) = HeaderValue::try_from(cookie) {
+        headers.append(SET_COOKIE, cookie);
+        // A shared cache would give the cookie to other clients.
+        headers.append(CACHE_CONTROL, HeaderValue::from_static("private"));
+    }
 }
 
 /// Returns the remedy if an engine may not have found a response because another replica has it.

@@ -15,6 +15,7 @@ use crate::request::enqueue::{PendingResponse, ReceivedRequest, TunnelReceiver, 
 use crate::request::expiry;
 use crate::routing::Router;
 use crate::routing::route::Route;
+use crate::routing::sessions::RETRY_PAUSE;
 
 /// The tunnels of one request.
 pub(super) struct Tunnels {
@@ -45,6 +46,20 @@ impl Tunnels {
             request.arrived = Instant::now();
         }
         let error: RequestError = loop {
+            let deadline = request.deadline(route);
+            if let Some(session) = request.session.as_mut().filter(|_| self.receiver.is_none()) {
+                let nodes = &router.session_nodes;
+                match Box::pin(nodes.connect(&router.dispatchers, route.first_stage, session.node, deadline))
+                    .await
+                {
+                    Ok(target) => session.target = Some(target),
+                    Err(code) => {
+                        if !request.restart_session(router, route, headers) {
+                            break code.into();
+                        }
+                    }
+                }
+            }
             let receiver = match &mut self.receiver {
                 Some(receiver) => receiver,
                 None => match enqueue(router, route, headers, request)? {
@@ -71,6 +86,13 @@ impl Tunnels {
                 Err(_) => break ErrorCode::DeadlineExceeded.into(),
             };
             match (outcome.returned, outcome.code) {
+                (Some(returned), _) if request.session.is_some() => {
+                    (request.losses, self.receiver) = (returned.losses, None);
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                (None, ErrorCode::SessionLost) if request.restart_session(router, route, headers) => {
+                    self.receiver = None
+                }
                 (Some(returned), _) => {
                     request.migrate(router, route, headers, returned)?;
                     self.receiver = None;

@@ -18,8 +18,13 @@ use crate::keys::KnownKey;
 use crate::routing::route::Route;
 use crate::shared::Shared;
 
-/// Returns `None` if the request has another path, or if no route has models.
-pub(super) fn respond(shared: &Shared, head: &Parts) -> Option<Result<HttpResponse, Refusal>> {
+/// Returns `None` if the request has another path, or if no route has models. It also does so for a request below the list
+/// that only an app can answer, if `has_app` finds one for the key.
+pub(super) fn respond(
+    shared: &Shared,
+    head: &Parts,
+    has_app: impl Fn(Option<&KnownKey>) -> bool,
+) -> Option<Result<HttpResponse, Refusal>> {
     let (path, table) = (head.uri.path(), shared.router.routes.load());
     let models = &table.models.by_name;
     // A base URL such as `/team/v1` has a list of its own.
@@ -31,9 +36,6 @@ pub(super) fn respond(shared: &Shared, head: &Parts) -> Option<Result<HttpRespon
     }
     let format = ErrorFormat::json_for(&head.headers);
     let methods = [Method::GET, Method::HEAD];
-    if !methods.contains(&head.method) {
-        return Some(Ok(errors::method_not_allowed(head, &methods, format)));
-    }
     let key = shared.keys.identify(&head.headers);
     let is_visible = |routes: &Vec<Arc<Route>>| {
         routes
@@ -43,14 +45,23 @@ pub(super) fn respond(shared: &Shared, head: &Parts) -> Option<Result<HttpRespon
     // Some clients encode the `/` in a name, and others do not.
     let wanted =
         percent_decode_str(path.get(MODELS_PATH.len() + 1..).unwrap_or_default()).decode_utf8_lossy();
+    let (is_read, is_known) = (
+        methods.contains(&head.method),
+        models.get(&*wanted).is_some_and(is_visible),
+    );
+    let is_for_list = wanted.is_empty() || (is_read && is_known);
+    if !is_for_list && has_app(key.as_deref().ok()) {
+        return None;
+    }
     Some(match key {
+        _ if !is_read => Ok(errors::method_not_allowed(head, &methods, format)),
         Err(rejection) if !models.values().any(is_visible) => Err(Refusal::Key(rejection)),
         _ if wanted.is_empty() => {
             let visible = models.iter().filter(|(_, routes)| is_visible(routes));
             let names = Vec::from_iter(visible.map(|(name, _)| &**name));
             Ok(to_response(&describe_all(&names, format)))
         }
-        _ if models.get(&*wanted).is_some_and(is_visible) => Ok(to_response(&describe(&wanted, format))),
+        _ if is_known => Ok(to_response(&describe(&wanted, format))),
         _ => Err(Refusal::NotFound {
             name: name::shorten(&wanted),
             paths: Vec::new(),

@@ -46,7 +46,13 @@ pub(super) async fn select(shared: &Shared, request: &mut Inbound) -> Result<Arc
     let head = &request.head;
     let candidates = shared.router.routes.load().candidates(head.uri.path());
     let candidates = candidates.filter(|_| !pages::is_health_check(head));
-    let result = match (list::respond(shared, head), candidates) {
+    let has_app = |key: Option<&KnownKey>| {
+        candidates
+            .as_ref()
+            .is_some_and(|it| unnamed::find_model(it, head, key).is_ok())
+    };
+    let listed = list::respond(shared, head, has_app);
+    let result = match (listed, candidates) {
         (Some(result), _) => result,
         (None, Some(candidates)) => match select_among(shared, candidates, request).await {
             Ok(ControlFlow::Continue(route)) => return Ok(route),
@@ -113,7 +119,7 @@ async fn select_among(
     // A stage could find a name in a body that the gateway cannot read.
     let is_unnamed = matches!(name, Err(Refusal::Name(name::NameError::Missing)));
     if is_unnamed {
-        name = unnamed::find_model(&candidates, head.uri.path());
+        name = unnamed::find_model(&candidates, head, key.as_deref().ok());
     }
     // The topology may have changed during the upload, so the route is looked up again.
     let route = shared

@@ -1,15 +1,54 @@
-//! Finds the model of requests about a stored response, which do not name one.
+//! Finds the model of requests that name none: those about a stored response or a session, and the other paths of an app.
+
+use hyper::http::request::Parts;
+use mosec_dispatch::{pin, retry};
+use mosec_types::spec::MODELS_PATH;
+use percent_encoding::percent_decode_str;
 
 use super::name::NameError;
 use super::refusal::Refusal;
-use crate::request::response_id;
+use crate::keys::KnownKey;
+use crate::request::{response_id, session_id};
 use crate::routing::models::Candidates;
+use crate::routing::route::Route;
 
-pub(super) fn find_model(candidates: &Candidates, path: &str) -> Result<String, Refusal> {
-    let (_, owner) = response_id::split_path(path).ok_or(Refusal::Name(NameError::Missing))?;
-    let mut routes = candidates.routes().into_iter();
-    routes
-        .find(|route| route.first_stage == owner.stage && route.has_sticky_responses())
-        .and_then(|route| route.model.as_deref().map(str::to_owned))
-        .ok_or(Refusal::ResponseLost)
+pub(super) fn find_model(
+    candidates: &Candidates,
+    head: &Parts,
+    key: Option<&KnownKey>,
+) -> Result<String, Refusal> {
+    let (path, mut routes) = (head.uri.path(), candidates.routes());
+    let name_of = |route: &Route| route.model.as_deref().map(str::to_owned);
+    if let Some((_, owner)) = response_id::split_path(path) {
+        let own = routes
+            .iter()
+            .find(|route| route.first_stage == owner.stage && route.has_sticky_responses());
+        return own.and_then(|route| name_of(route)).ok_or(Refusal::ResponseLost);
+    }
+    // Without a valid key, the request may be meant for any of the routes, so an open one must not get it by default.
+    routes.retain(|route| key.is_none() || route.is_open_to(key));
+    let in_path = path
+        .split_once(MODELS_PATH)
+        .and_then(|(_, rest)| rest.strip_prefix('/'));
+    let in_path = in_path.map(|name| percent_decode_str(name).decode_utf8_lossy());
+    let named = routes
+        .iter()
+        .find(|route| route.model.as_deref() == in_path.as_deref());
+    let has_session =
+        |route: &Route| session_id::in_head(route, head).is_some_and(|it| it.stage == route.first_stage);
+    let scope = |route: &Route| pin::scope(&route.pipeline, route.last_stage);
+    let only = || {
+        routes
+            .first()
+            .filter(|first| routes.iter().all(|other| scope(other) == scope(first)))
+    };
+    let found = named
+        .or_else(|| routes.iter().find(|route| has_session(route)))
+        .or_else(only);
+    // A revision without `models` gets these requests as long as it serves.
+    let is_other_path = !retry::only_runs_model(path) && candidates.find(None).is_none();
+    found
+        .filter(|route| route.is_engine() && is_other_path)
+        .and_then(|route| name_of(route))
+        .ok_or(Refusal::Name(NameError::Missing))
 }

@@ -8,12 +8,12 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use hyper::header::{HeaderName, HeaderValue};
-use mosec_types::spec::contains_path;
+use mosec_types::spec::{MODELS_PATH, contains_path};
 use mosec_types::topology::{Deployment, Phase};
 use mosec_types::{PipelineSpec, StageKey, Topology};
 use percent_encoding::percent_decode_str;
 
-use super::models::{Candidates, ModelTable};
+use super::models::{Candidates, ModelTable, engine_gets};
 use super::route::{Route, routes_of};
 use super::weighted::{PathRoutes, WeightedRoute};
 use crate::metrics::revision::{Families, MetricsByRevision, OwnedMetrics};
@@ -101,9 +101,11 @@ impl RouteTable {
             // As in MOSEC, `/%69nference` is not `/inference`. Engines decode paths, so theirs match in any encoding.
             let exact = self.paths.get(&*decoded).filter(|_| needs_encoding(&decoded));
             exact.or_else(|| {
-                let is_parent =
-                    |parent: &&String| contains_path(parent, path) || contains_path(parent, &decoded);
-                self.paths.get(self.engine_paths.iter().find(is_parent)?)
+                let is_parent = |parent: &&String| engine_gets(parent, [path, &decoded]);
+                let parent = self.engine_paths.iter().find(is_parent)?;
+                let hides_list =
+                    parent == "/" && !self.models.by_name.is_empty() && contains_path(MODELS_PATH, path);
+                self.paths.get(parent).filter(|_| !hides_list)
             })
         });
         routes.filter(|routes| !routes.is_empty())

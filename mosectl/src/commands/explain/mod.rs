@@ -166,6 +166,7 @@ fn meaning(code: ErrorCode) -> &'static str {
         ErrorCode::WorkerCrashed => {
             "the request crashed its worker, or its workers crashed as many times as `attempts` allows"
         }
+        ErrorCode::SessionLost => "the process that had the session has stopped or restarted",
         ErrorCode::UnknownRoute => "no serving pipeline has this path",
         ErrorCode::MethodNotAllowed => "the route accepts only POST, or the methods that it lists",
         ErrorCode::BodyTooLarge => "the body is larger than max_request_size",
@@ -207,6 +208,9 @@ fn fix(code: ErrorCode) -> &'static str {
         ErrorCode::UnknownStage => "retry the request",
         ErrorCode::ReplicaLost => {
             "read `mosectl logs` and `mosectl node list`; set `delivery: retry` if it is safe to run requests twice"
+        }
+        ErrorCode::SessionLost => {
+            "start a new session, and raise `drain_timeout` if updates end sessions too early"
         }
         ErrorCode::UnknownRoute => "see the routes in `mosectl status`",
         ErrorCode::MethodNotAllowed => {

@@ -279,6 +279,11 @@ fn engines() -> Vec<Setting> {
             .help("Sends related requests to the same engine: `prompt`, `header:NAME` or `cookie:NAME`.")
             .read_for_engine(|engine, affinity| engine.affinity = Some(affinity))
             .show(|stage| stage.engine.as_ref()?.affinity.as_ref().map(Shown::plain)),
+        Key::text("sessions")
+            .with("pattern", any_case("^(cookie|(header|field):[^ ]+)$"))
+            .help("Keeps each session on its replica: by a `cookie` of the gateway, or by the engine's ID in `header:NAME` or `field:NAME`.")
+            .read_for_engine(|engine, sessions| engine.sessions = Some(sessions))
+            .show(|stage| stage.sessions().map(Shown::plain)),
         Key::flag("strict_health")
             .help(
                 "Whether a status of 400 to 499 fails a health check. The default is true if the stage \

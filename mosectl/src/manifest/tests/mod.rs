@@ -233,6 +233,7 @@ fn an_engine_needs_only_its_command() {
         rules: EngineRules::NEW,
         include_usage: false,
         sticky_responses: false,
+        sessions: None,
     };
     assert_eq!(spec.stages, [StageSpec::with_engine("qwen", engine)]);
     assert_eq!(spec.stages[0].timeout, Duration::from_secs(600));
@@ -261,6 +262,7 @@ stages:
     trust_forwarded: true
     redirect_root: false
     sticky_responses: true
+    sessions: field:taskId
     replicas: 2
     gpus: 1
   - {name: chat, worker: 'server:Chat'}
@@ -280,6 +282,7 @@ routes:
         affinity: Some(mosec_types::spec::Affinity::Header("X-User".into())),
         include_usage: false,
         sticky_responses: true,
+        sessions: Some(mosec_types::spec::Sessions::Field("taskId".into())),
         rules: EngineRules {
             strict_health: true,
             ..EngineRules::default()

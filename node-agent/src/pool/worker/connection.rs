@@ -111,7 +111,8 @@ impl Worker {
                 _ => tunnel,
             };
             if request.asks_for_replica() {
-                let replica = Some(self.replica.0.to_string());
+                let owner = self.owner.get().map(ToString::to_string);
+                let replica = owner.or_else(|| Some(self.replica.0.to_string()));
                 tunnel = add_header(tunnel, pin::RESPONSE_HEADER, |_| std::future::ready(replica));
             }
             (request.connect(tunnel, Instant::now()), caller)
@@ -119,6 +120,10 @@ impl Worker {
         let Some((first_byte, _caller)) = connected else {
             return Ok(None);
         };
+        // The window of the node does not include this worker.
+        if self.owner.get().is_some() && self.leaving_since.lock().is_some() {
+            self.return_credits();
+        }
         tokio::select! {
             biased;
             () = first_byte.cancelled() => {}

@@ -28,7 +28,7 @@ use std::time::Duration;
 use mosec_dispatch::concurrency::Concurrency;
 use mosec_dispatch::credit::{self, BatchTime};
 use mosec_dispatch::cutoff::Cutoff;
-use mosec_dispatch::{BatchOwner, Payload};
+use mosec_dispatch::{BatchOwner, Payload, pin};
 use mosec_shm_ring::{
     AgentChannel, ITEM_ALONE, ITEM_LATE, ITEM_MOVABLE, ItemPayload, PreparedBatch, RequestItem, SubmitError,
     now_micros,
@@ -57,6 +57,10 @@ const MAX_RESPONSE_BYTES_BESIDE_OTHERS: usize = 32 << 10;
 pub(crate) struct Worker {
     pub(crate) replica: ReplicaId,
     pub(crate) channel: AgentChannel,
+    /// Names this process in its responses, if the stage has `sessions`.
+    pub(crate) owner: OnceLock<pin::Owner>,
+    /// Set while the worker serves only its sessions.
+    pub(crate) leaving_since: Mutex<Option<Instant>>,
     /// The engine that the process has started. It gets connections instead of batches in the ring.
     engine: OnceLock<Engine>,
     metrics: WorkerMetrics,
@@ -65,7 +69,7 @@ pub(crate) struct Worker {
     /// Cancelled when the process has refused a connection. The worker is no longer in its pool then.
     pub(crate) refused: CancellationToken,
     /// Cancelled, while `state` is locked, when the process has ended. The worker accepts no further batches then.
-    ended: CancellationToken,
+    pub(crate) ended: CancellationToken,
     /// The number of an [`Access`]. It changes only while the state of the pool is locked.
     access: AtomicU8,
     /// Set while the replica is ejected. Its supervisor watches this.
@@ -111,6 +115,8 @@ impl Worker {
         Self {
             replica,
             channel,
+            owner: OnceLock::new(),
+            leaving_since: Mutex::default(),
             engine: OnceLock::new(),
             metrics,
             ring_failed: CancellationToken::new(),

@@ -77,7 +77,8 @@ impl Run<'_> {
                 }
                 () = self.shutdown.stop.cancelled() => {
                     replica.update(|status| status.state = WorkerState::Draining);
-                    let drained = self.drain(self.shutdown, replica.drain_timeout).await;
+                    let used = worker.leaving_since.lock().map_or(Duration::ZERO, |since| since.elapsed());
+                    let drained = self.drain(self.shutdown, replica.drain_timeout.saturating_sub(used)).await;
                     return drained.unwrap_or_else(|exit| exit);
                 }
             }

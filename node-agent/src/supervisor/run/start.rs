@@ -115,6 +115,7 @@ impl Run<'_> {
         self.ready_at = Some(Instant::now());
         replica.pool.record_start(start_time);
         replica.add_message(&format!("ready after {:.1}s", start_time.as_secs_f64()));
+        replica.identify(&self.worker);
         replica.pool.add_worker(self.worker.clone());
         replica.update(|status| {
             status.state = WorkerState::Ready;

@@ -57,6 +57,7 @@ class Engine:
     model_files: ModelFiles | None
     include_usage: bool
     sticky_responses: bool
+    sessions: str | None
     replicas: int | None
     max_replicas: int | None
     target_load: str | None

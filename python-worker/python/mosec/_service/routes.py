@@ -64,7 +64,7 @@ class Routes:
             self.workers.setdefault(route, []).append(stage)
 
     def append_engine(self, engine: Engine, paths: list[str], models: str | Sequence[str], public: bool) -> None:
-        """`paths`: the result of `engine_paths`."""
+        """`paths`: the result of `to_paths`."""
         self._check_names([engine])
         if not paths:
             self._add_unrouted(engine, models=models, strip=engine.strip, public=public)
@@ -85,7 +85,8 @@ class Routes:
         timeout: float | str | None,
     ) -> None:
         millis = 0 if timeout is None else max(1, round(1000 * seconds(f"timeout of route {path!r}", timeout)))
-        [route] = self._routes_of(to_paths([path]), models)
+        is_engine = isinstance(stages, list | tuple) and any(isinstance(stage, Engine) for stage in stages)
+        [route] = self._routes_of(to_paths([path], is_engine), models)
         self._check_free(route)
         if not isinstance(stages, list | tuple):
             raise TypeError(f"route {path!r}: expected a list of stages, found {stages!r}")
@@ -266,29 +267,22 @@ class Routes:
         self._methods |= checked
 
 
-def to_paths(route: str | list[str] | None) -> list[str]:
+def to_paths(route: str | list[str] | None, is_engine: bool = False) -> list[str]:
     """Returns the paths of a stage, after checking them."""
     if route is None:
         return []
     paths = [route] if isinstance(route, str) else list(route)
-    _check_paths(paths)
+    _check_paths(paths, is_engine)
     return paths
 
 
-def engine_paths(route: str | list[str] | None) -> list[str]:
-    """Returns the paths of an engine, after checking them."""
-    if route == "/" or (isinstance(route, list | tuple) and "/" in route):
-        raise ValueError("""'/' is reserved: use a prefix, as in route="/app", strip="/app", or list the routes""")
-    return to_paths(route)
-
-
-def _check_paths(paths: list[str]) -> None:
+def _check_paths(paths: list[str], is_engine: bool = False) -> None:
     if not paths:
         raise ValueError("expected at least one route")
     if len(set(paths)) != len(paths):
         raise ValueError(f"expected each route once, found {paths}")
     for path in paths:
-        if path in _RESERVED:
+        if path in _RESERVED and not (is_engine and path == "/"):
             raise ValueError(f"'{path}' is reserved, try another one")
         if not isinstance(path, str) or not path.startswith("/") or any(character in path for character in "{}?#"):
             raise ValueError(f"expected a route that starts with '/' and has no '{{', '}}', '?' or '#', found {path!r}")

@@ -380,6 +380,7 @@ impl From<&EngineSpec> for proto::EngineSpec {
             redirect_root: engine.rules.redirect_root,
             include_usage: engine.include_usage,
             sticky_responses: engine.sticky_responses,
+            sessions: engine.sessions.clone().map(Into::into),
         }
     }
 }
@@ -396,6 +397,10 @@ impl TryFrom<proto::EngineSpec> for EngineSpec {
             affinity: affinity.transpose()?,
             include_usage: message.include_usage,
             sticky_responses: message.sticky_responses,
+            sessions: message
+                .sessions
+                .map(|text| parse("engine.sessions", text))
+                .transpose()?,
             rules: EngineRules {
                 strict_health: message.strict_health,
                 safe_retries: message.safe_retries,

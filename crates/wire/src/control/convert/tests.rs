@@ -51,10 +51,12 @@ prop_compose! {
         affinity in prop::option::of("prompt|(header|cookie):[a-zA-Z-]{1,9}"),
         [strict_health, safe_retries, check_forwarded, redirect_root] in any::<[bool; 4]>(),
         [include_usage, sticky_responses] in any::<[bool; 2]>(),
+        sessions in prop::option::of("cookie|(header|field):[a-zA-Z-]{1,9}"),
     ) -> EngineSpec {
+        let sessions = sessions.map(|text| text.try_into().unwrap());
         let rules = EngineRules { strict_health, safe_retries, check_forwarded, redirect_root };
         let affinity = affinity.map(|text| text.try_into().unwrap());
-        EngineSpec { command, health, start_timeout, affinity, rules, include_usage, sticky_responses }
+        EngineSpec { command, health, start_timeout, affinity, rules, include_usage, sticky_responses, sessions }
     }
 }
 

@@ -1,0 +1,147 @@
+//! IDs and cookies of sessions, which name their process as those of stored responses name their replica (ADR 86). Pure.
+
+use hyper::HeaderMap;
+use hyper::header::COOKIE;
+use hyper::http::request::Parts;
+use memchr::memmem;
+use mosec_dispatch::pin::{self, Owner};
+use mosec_types::spec::Sessions;
+
+use super::response_id::SEPARATOR;
+use crate::http::edited_body::Editor;
+use crate::http::json::{self, Edit};
+use crate::routing::route::Route;
+
+/// Length of the longest owner: three numbers, the process, and their hyphens.
+const MAX_OWNER_BYTES: usize = 20 + 5 + 10 + 16 + 3;
+
+/// Returns the owner of the session that the head of a request names.
+pub(super) fn in_head(route: &Route, head: &Parts) -> Option<Owner> {
+    let text = match route.sessions()? {
+        Sessions::Cookie => return parse(find_cookie(&head.headers, &cookie_name(route))?),
+        Sessions::Header(name) => head.headers.get(name)?.as_bytes(),
+        Sessions::Field(_) => head.uri.path_and_query()?.as_str().as_bytes(),
+    };
+    Some(split(text)?.1)
+}
+
+/// Each stage has its own cookie, because apps share a host, and a proxy may change their paths.
+pub(super) fn cookie_name(route: &Route) -> String {
+    format!(
+        "mosec-{:08x}",
+        pin::short_hash(&pin::scope(&route.pipeline, route.last_stage))
+    )
+}
+
+pub(super) fn find_cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {
+    let values = headers.get_all(COOKIE).into_iter();
+    values
+        .flat_map(|value| value.as_bytes().split(|&byte| byte == b';'))
+        .find_map(|cookie| {
+            cookie
+                .trim_ascii()
+                .strip_prefix(name.as_bytes())?
+                .strip_prefix(b"=")
+        })
+}
+
+/// Returns the edits that restore the engine's own IDs in a header, URL or body, and the owner of the first one.
+pub(super) fn split(text: &[u8]) -> Option<(Vec<Edit>, Owner)> {
+    let mut found = memmem::find_iter(text, SEPARATOR).filter_map(|start| {
+        let rest = &text[start + SEPARATOR.len()..];
+        let is_part = |byte: &&u8| byte.is_ascii_hexdigit() || **byte == b'-';
+        let length = rest.iter().take(MAX_OWNER_BYTES).take_while(is_part).count();
+        let edit = (start..start + SEPARATOR.len() + length, String::new());
+        Some((edit, parse(&rest[..length])?))
+    });
+    let (first, owner) = found.next()?;
+    Some(([first].into_iter().chain(found.map(|it| it.0)).collect(), owner))
+}
+
+fn parse(text: &[u8]) -> Option<Owner> {
+    Owner::parse(str::from_utf8(text).ok()?).filter(|owner| owner.process.is_some())
+}
+
+/// Adds an owner to the texts of a field, at any depth.
+pub(super) struct FieldEditor {
+    pub(super) name: String,
+    pub(super) owner: Owner,
+}
+
+impl Editor for FieldEditor {
+    fn edit(&mut self, message: &[u8], json: &[u8], out: &mut Vec<u8>) {
+        let (key, parameter) = (format!("\"{}\"", self.name), format!("?{}=", self.name));
+        let in_fields = memmem::find_iter(json, &key).filter_map(|start| {
+            let mut rest = &json[start + key.len()..];
+            json::skip(&mut rest, b':')?;
+            json::read::<String>(&mut rest).filter(|id| !id.is_empty() && split(id.as_bytes()).is_none())?;
+            Some(json.len() - rest.len() - 1)
+        });
+        // The older transport of MCP begins with an event whose data is the URL of the session.
+        let is_url = matches!(json.trim_ascii_start(), [b'/', ..] | [b'h', b't', b't', b'p', ..]);
+        let in_url = is_url
+            .then(|| memmem::find(json, parameter.as_bytes()))
+            .flatten()
+            .map(|start| {
+                start
+                    + json[start..]
+                        .iter()
+                        .take_while(|byte| !b"&# \r\n".contains(byte))
+                        .count()
+            });
+        let edits = in_fields
+            .chain(in_url)
+            .map(|end| (end..end, format!("{SEPARATOR}{}", self.owner)));
+        out.extend(json::apply(message, edits));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::http::edited_body::Messages;
+
+    const SUFFIX: &str = "-mosec-7-0-2-0123456789abcdef";
+
+    #[test]
+    fn only_the_field_gets_its_owner_and_loses_it_again() {
+        let (_, owner) = split(SUFFIX.as_bytes()).unwrap();
+        for (has_events, text) in [
+            (
+                false,
+                r#"[{"id" : "a\"@","x":NaN,"y":{"id":"b@"}},"id",{"id":1},{"id":""}]"#,
+            ),
+            (false, r#"{"text":"{\"id\":\"a\"} /x?id=1","uid":"a","id":"é@"}"#),
+            (
+                true,
+                "event: endpoint\r\ndata: /messages/?id=ab@\r\n\r\n: ping\r\n\r\n",
+            ),
+            (
+                true,
+                "data: http://a/b?id=1@&c=2\n\ndata: {\"id\":\"a@\"}\n\ndata: {\"id\":\"cut",
+            ),
+        ] {
+            let plain = text.replace('@', "");
+            let mut messages = Messages::new(
+                FieldEditor {
+                    name: "id".into(),
+                    owner,
+                },
+                has_events,
+            );
+            let mut out = Vec::from_iter(plain.bytes().flat_map(|byte| messages.push(&[byte])));
+            out.extend(messages.finish());
+            assert_eq!(str::from_utf8(&out).unwrap(), text.replace('@', SUFFIX));
+            let (edits, found) = split(&out).unwrap();
+            assert_eq!((json::apply(&out, edits), found), (plain.into_bytes(), owner));
+        }
+    }
+
+    #[test]
+    fn an_incomplete_or_longer_suffix_names_no_owner() {
+        for length in 0..SUFFIX.len() {
+            assert_eq!(split(&SUFFIX.as_bytes()[..length]), None);
+        }
+        assert_eq!(split(format!("{SUFFIX}0").as_bytes()), None);
+    }
+}

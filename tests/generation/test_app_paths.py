@@ -1,0 +1,57 @@
+"""An app at the root, and the other paths of an app with models."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+from kit import TIMEOUT, Cluster, Service, fetch, fetch_text
+from support import SERVICES, SESSION_APP
+from websockets.sync.client import connect
+
+
+def app(name: str, **route: Any) -> dict[str, Any]:
+    stage = {"name": "app", "engine": SESSION_APP, "env": {"NAME": name}}
+    return {"pipeline": name, "source": SERVICES, "stages": [stage], "routes": [route]}
+
+
+def check_root(url: str) -> None:
+    for path in ["/", "/a/b", "/openapi.json", "/metrics/own", "/v1/models"]:
+        assert json.loads(fetch_text(url + path))["path"] == path
+    with connect(f"ws{url.removeprefix('http')}", open_timeout=TIMEOUT, proxy=None) as socket:
+        assert socket.recv(TIMEOUT) == "false"
+    assert fetch_text(f"{url}/healthz") == fetch_text(f"{url}/healthz?route=/") == "ok\n"
+    assert "mosec_gateway" in fetch_text(f"{url}/metrics")
+    assert json.loads(fetch_text(f"{url}/openapi/metadata.json"))["paths"]["/"]["summary"] == "Engine"
+    assert "text/html" in fetch(f"{url}/openapi/playground/").headers["content-type"]
+
+
+def test_an_app_has_the_root_of_a_script(tmp_path: Path) -> None:
+    script = f"import mosec\nserver = mosec.Server()\nserver.append_engine({SESSION_APP!r}, route='/')\nserver.run()"
+    with Service(tmp_path, script) as service:
+        check_root(service.url)
+
+
+def test_apps_keep_their_paths_on_a_cluster(cluster: Cluster) -> None:
+    def reached(path: str, key: str = "none", method: str = "GET") -> str | int:
+        response = fetch(cluster.url + path, None, {"authorization": f"Bearer {key}"}, method)
+        return json.loads(response.body).get("name", "gateway") if response.status == 200 else response.status
+
+    assert fetch_text(cluster.url) == "MOSEC service"
+    cluster.deploy(app("root", path="/"))
+    check_root(cluster.url)
+    assert cluster.mosectl("health", cluster.url.removeprefix("http://")) == "ok"
+
+    cluster.deploy(app("speech", path="/v1", models="org/voice") | {"keys": "required"})
+    key = cluster.mosectl("key", "create", "--name=all")
+    limited = cluster.mosectl("key", "create", "--name=limited", "--pipelines=chat")
+    for path in ["/v1/audio/voices", "/v1/download/a.mp3", "/v1/models/org/other"]:
+        assert (reached(path, key), reached(path)) == ("speech", 401)
+        assert reached(path, limited) in (400, 404)
+    assert reached("/v1/models", key) == reached("/v1/models/org/voice", key) == "gateway"
+    assert reached("/v1/audio/speech", key, "POST") == 400
+
+    cluster.deploy(app("chat", path="/v1", models="chat"))
+    assert [reached("/v1/audio/voices", each) for each in (key, "none", limited)] == [400, 400, "chat"]
+    assert reached("/v1/models/org/voice", key, "DELETE") == "speech"
+    assert reached("/v1/models/org/voice", limited, "DELETE") == "chat"
+    assert reached("/") == "root"
