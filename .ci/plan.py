@@ -29,7 +29,7 @@ STEPS = [
     # Downloads proceed while Cargo compiles.
     Step(
         "downloads",
-        f"{MAKE} target/{{{{docs,models,reference}}-venv,{{linters,python}}-env}}/.installed",
+        f"{MAKE} target/{{{{docs,models,recipes,reference}}-venv,{{linters,python}}-env}}/.installed",
         ("environments",),
     ),
     Step("install-clients", f"{MAKE} target/{{clients-venv,llama-env,seaweedfs-env}}/.installed", ("downloads",)),
@@ -55,6 +55,8 @@ STEPS = [
     suite("test-jobs", share=100),
     # The models of the tutorial leave room only for a suite that mostly waits.
     suite("test-docs", share=80),
+    # Its nodes unpack gigabytes, which would delay the logs of other clusters.
+    suite("test-recipes", share=100),
     # Short suites come last. Those that mostly wait fit beside two others.
     Step("test-kubernetes", ".ci/kubernetes", ("test",), share=40),
     suite("test-hosts"),

@@ -40,7 +40,7 @@ $(TOOLS)/.installed: requirements/tools.txt
 # tests/compat starts hundreds of processes that may not save bytecode.
 $(REFERENCE)/.installed: UV_INSTALL += --compile-bytecode
 # Installing pip takes seconds, and no agent runs it in these environments.
-$(REFERENCE)/.installed target/clients-venv/.installed target/docs-venv/.installed: VENV_OPTIONS := --without-pip
+$(REFERENCE)/.installed $(patsubst %,target/%-venv/.installed,clients docs recipes): VENV_OPTIONS := --without-pip
 
 target/newest-venv/.installed: target/python-env/.installed
 target/newest-venv/.installed: private override PYTHON := target/python-env/bin/python

@@ -35,6 +35,7 @@ PYTHON_LOCKS = [
     ("clients.in", "clients.txt", TESTED_VERSIONS),
     ("autoscaling.in", "autoscaling.txt", TESTED_VERSIONS),
     ("jobs.in", "jobs.txt", ()),
+    ("recipes.in", "recipes.txt", ()),
     ("release.in", "release.txt", TESTED_VERSIONS),
     ("docs.in", "docs.txt", TESTED_VERSIONS),
     ("newest.in", "newest.txt", ("--python-version", "3.15")),

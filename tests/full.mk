@@ -7,7 +7,7 @@ part.cluster := test-cluster test-timing
 
 part.hosts := test-hosts test-observability
 part.builds := test-install test-loom test-releases
-part.examples := test-examples test-web
+part.examples := test-examples test-web test-recipes
 part.models := test-models
 part.behavior-1 := test-behavior SHARD=1/4
 part.behavior-2 := test-behavior SHARD=2/4

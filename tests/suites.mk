@@ -21,7 +21,7 @@ NEXTEST := $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo $(CARGO) n
 SKIP_LONG := $(if $(FULL),,--skip ::long::)
 
 test-slow: test-docs test-cluster test-timing test-examples test-compat test-generation test-hosts test-releases test-behavior
-test-slow: test-web test-calls test-jobs test-python-slow test-clients test-models test-loom test-install test-observability ## run the suites that `make test` omits, except Compose and Kubernetes
+test-slow: test-recipes test-web test-calls test-jobs test-python-slow test-clients test-models test-loom test-install test-observability ## run the suites that `make test` omits, except Compose and Kubernetes
 
 test-python: wheel-dev $(if $(FULL),target/plasma-venv/.wheel-dev) ## test the Python package
 	$(BIN)/stubtest mosec._native
@@ -87,6 +87,9 @@ test-hosts: export PATH := $(PATH)$(if $(FULL),:$(CURDIR)/$(LLAMA)/bin)
 test-hosts: wheel-dev target/seaweedfs-env/.installed $(if $(FULL),target/engines-venv/.wheel-dev $(LLAMA)/.installed,$(TOOLS)/.installed) ## test GPUs, installers, isolation, model files and systemd
 	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/hosts --ignore=tests/hosts/engines
 	$(if $(FULL),target/engines-venv/bin/$(PYTEST) tests/hosts/engines)
+
+test-recipes: wheel-dev target/recipes-venv/.installed ## deploy the recipes of docs/guides/existing-services.md to empty nodes
+	target/recipes-venv/bin/$(PYTEST) tests/recipes
 
 test-releases: old-wheels ## test the names and data of all releases, and an upgrade from the newest one under load
 	$(BIN)/$(PYTEST) -rfEsP $(PARALLEL) 2 tests/releases
