@@ -62,6 +62,7 @@ impl PeerReports {
             tally: tally.unwrap_or_default(),
             // A node withdraws its own offer first, so that two nodes never leave their requests to each other.
             can_take_over: !peers.can_take_over && others.clone().any(|it| it.can_take_over),
+            is_restarting: others.clone().any(|it| it.is_restarting),
             rate: others.clone().map(|it| it.rate).sum(),
             speed: Speed::of_fastest(others.filter_map(|it| it.speed)),
         })
@@ -111,7 +112,7 @@ mod tests {
                 tally,
                 can_take_over,
                 rate: 1.0,
-                speed: None,
+                ..Peers::default()
             };
             let now = start + Duration::from_secs(second);
             let others = reports.exchange(&node_id(node), key, own, now).unwrap();

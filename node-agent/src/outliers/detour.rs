@@ -9,7 +9,9 @@ use super::MIN_FAILURES;
 /// Time for which a replica is closed, so that a repeat reaches another. It covers the way to an upstream and back.
 const CLOSED_TIME: Duration = Duration::from_millis(200);
 /// Time for which repeats wait for a working replica to return. A bad job among them may have ended it.
-const RESTART_TIME: Duration = Duration::from_secs(60);
+const RETURN_TIME: Duration = Duration::from_secs(60);
+/// Replaces [`RETURN_TIME`] while that replica restarts. Large models load for minutes, but a start may also never succeed.
+const RESTART_TIME: Duration = Duration::from_secs(1800);
 /// Time for which failed repeats keep others away. It is short, because one bad job may have caused them all.
 const SUSPICION_TIME: Duration = Duration::from_secs(10);
 
@@ -18,8 +20,8 @@ const SUSPICION_TIME: Duration = Duration::from_secs(10);
 pub(super) struct Detour {
     failed_repeats: u32,
     suspected_until: Option<Instant>,
-    /// Extended while it is in doubt and another is not. The last replica to come into doubt therefore takes the repeats.
-    avoided_until: Option<Instant>,
+    /// When it was last in doubt and another was not. The last replica to come into doubt therefore takes the repeats.
+    avoided_at: Option<Instant>,
     closed_until: Option<Instant>,
 }
 
@@ -36,9 +38,15 @@ impl Detour {
         self.suspected_until > Some(now)
     }
 
+    pub(super) fn is_avoided(&self) -> bool {
+        self.avoided_at.is_some()
+    }
+
     /// Returns whether the replica closes instead of taking a repeat. `has_better`: whether another is not suspected.
-    pub(super) fn begin(&mut self, has_better: bool, now: Instant) -> bool {
-        let closes = self.avoided_until > Some(now) || has_better && self.is_suspected(now);
+    pub(super) fn begin(&mut self, has_better: bool, awaits_restart: bool, now: Instant) -> bool {
+        let wait = if awaits_restart { RESTART_TIME } else { RETURN_TIME };
+        let closes =
+            self.avoided_at.is_some_and(|at| now < at + wait) || has_better && self.is_suspected(now);
         self.closed_until = closes.then(|| now + CLOSED_TIME);
         closes
     }
@@ -51,7 +59,7 @@ impl Detour {
         now: Instant,
     ) -> Option<Instant> {
         if has_alternative {
-            self.avoided_until = is_in_doubt.then(|| now + RESTART_TIME);
+            self.avoided_at = is_in_doubt.then_some(now);
         }
         self.closed_until.filter(|&until| now < until)
     }

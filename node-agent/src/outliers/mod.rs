@@ -238,9 +238,16 @@ impl Outliers {
                 .replicas
                 .values()
                 .any(|it| it.is_trusted() && !it.detour.is_suspected(now));
+        let awaits_restart = self.is_restarting() || self.peers.is_some_and(|(_, it)| it.is_restarting);
         self.replicas
             .get_mut(&replica)
-            .is_some_and(|it| it.detour.begin(has_better, now))
+            .is_some_and(|it| it.detour.begin(has_better, awaits_restart, now))
+    }
+
+    fn is_restarting(&self) -> bool {
+        self.replicas
+            .values()
+            .any(|it| it.places == 0 && !it.detour.is_avoided())
     }
 
     /// Sets whether a trial of the replica is running.
@@ -354,6 +361,7 @@ impl Outliers {
         }
         Peers {
             can_take_over,
+            is_restarting: self.is_restarting(),
             tally: take(&mut self.unreported),
             rate: self.rate,
             speed: Speed::of_fastest(self.speeds(now)),

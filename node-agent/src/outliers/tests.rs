@@ -126,6 +126,7 @@ impl Stage {
         let peers = Peers {
             tally: std::mem::take(&mut node.unseen),
             can_take_over: !node.report.can_take_over && others.clone().any(|it| it.can_take_over),
+            is_restarting: others.clone().any(|it| it.is_restarting),
             rate: others.clone().map(|it| it.rate).sum(),
             speed: Speed::of_fastest(others.filter_map(|it| it.speed)),
         };
@@ -292,9 +293,26 @@ fn repeats_avoid_a_failing_replica_but_never_all() {
 fn repeats_wait_for_the_restart_of_the_working_replica_for_a_limited_time() {
     let (mut outliers, start) = (Outliers::default(), Instant::now());
     fail_thrice(&mut outliers, 0, FAILURE, start);
-    for (seconds, access) in [(30, Access::Closed), (61, Access::Full)] {
+    for (seconds, access) in [(30, Access::Closed), (1700, Access::Closed), (1801, Access::Full)] {
         let now = start + SECOND * seconds;
         outliers.divert_repeat(ReplicaId(0), now);
         assert_eq!(outliers.review(&PAIR[..1], now)[0].access, access);
+    }
+}
+
+#[test]
+fn repeats_wait_long_only_for_a_node_that_reports_a_restart() {
+    let (mut here, mut there, start) = (Outliers::default(), Outliers::default(), Instant::now());
+    there.review(&PAIR[..1], start);
+    here.set_peers(there.report(start), start);
+    fail_thrice(&mut here, 0, FAILURE, start);
+    fail_thrice(&mut here, 1, FAILURE, start);
+    let now = start + SECOND * 600;
+    there.review(&[], now);
+    for is_restarting in [true, false] {
+        here.set_peers(there.report(now), now);
+        here.review(&PAIR, now);
+        assert_eq!(here.divert_repeat(ReplicaId(0), now), is_restarting);
+        there.remove(ReplicaId(0));
     }
 }

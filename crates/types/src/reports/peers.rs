@@ -8,6 +8,8 @@ pub struct Peers {
     pub tally: Tally,
     /// Whether one of the replicas would take the requests of another.
     pub can_take_over: bool,
+    /// Whether one of the replicas restarts, and will then take the repeats of jobs.
+    pub is_restarting: bool,
     /// Successful batches per second.
     pub rate: f64,
     /// `None` until a replica has been measured.

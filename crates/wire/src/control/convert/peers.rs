@@ -12,6 +12,7 @@ impl From<(StageKey, Peers)> for proto::StagePeers {
             successes: peers.tally.successes,
             failures: peers.tally.failures,
             can_take_over: peers.can_take_over,
+            is_restarting: peers.is_restarting,
             rate: peers.rate,
             seconds: peers.speed.map_or(0.0, |speed| speed.seconds),
             capacity: peers.speed.map_or(0.0, |speed| speed.capacity),
@@ -33,6 +34,7 @@ impl proto::StagePeers {
         let peers = Peers {
             tally: Tally { successes, failures },
             can_take_over: self.can_take_over,
+            is_restarting: self.is_restarting,
             rate,
             speed: (seconds > 0.0).then_some(Speed { seconds, capacity }),
         };
