@@ -21,6 +21,7 @@ use crate::{Error, Message, NewJob, Outcome, Result, Store};
 /// Limits for one transaction. It has at least one part.
 const STEP_LINES: u64 = 500;
 const STEP_BYTES: u64 = 2 << 20;
+const FEW_LINES: u64 = 16;
 
 /// An [`output::Output`] whose texts can be sent ahead of their statements.
 struct Output {
@@ -88,10 +89,15 @@ impl Pump {
         let Some(batch) = &self.store.batch(id, owner).await? else {
             return Ok(Progress::None);
         };
+        let finished = batch.succeeded + batch.failed;
         match batch.ending {
             None if now >= batch.expires => drop(self.store.stop_batch(id, owner, &Ending::Expired).await?),
             None if batch.started.is_none() => return Ok(Progress::CaughtUp),
             _ if batch.unfed() == 0 && batch.written == batch.fed => self.store.finish_batch(batch).await?,
+            // Transactions for single results would hold up the claims of the last lines.
+            None if batch.unfed() == 0 && finished < batch.fed && finished < batch.written + FEW_LINES => {
+                return Ok(Progress::None);
+            }
             None if batch.unfed() == 0 => return self.collect(batch).await,
             None => return self.refill(batch, pace).await,
             Some(_) if batch.written == batch.fed => self.skip(batch).await?,
@@ -110,7 +116,10 @@ impl Pump {
         // The range leaves out the results that wait behind a slow line.
         let sql = "SELECT count(CASE WHEN status = 'queued' THEN 1 END) FROM mosec_jobs WHERE batch = $1 AND line >= $2";
         let from = batch.fed.saturating_sub(2 * MAX_QUEUED).max(batch.written);
-        let queued = self.store.db().read(sql, params![&batch.id, from]).await?[0].count(0);
+        let queued = match batch.fed {
+            0 => 0,
+            _ => self.store.db().read(sql, params![&batch.id, from]).await?[0].count(0),
+        };
         let finished = batch.succeeded + batch.failed;
         let slots = (self.slots)(&batch.request.endpoint) as u64;
         pace.round_trip = self.store.round_trip();
@@ -178,6 +187,9 @@ impl Pump {
 
     /// Moves the results before the first unfinished line to the files.
     async fn collect(&self, batch: &Batch) -> Result<Progress> {
+        if batch.succeeded + batch.failed == batch.written {
+            return Ok(Progress::None);
+        }
         let finished = lines::finished(self.store.db(), &batch.id).await?;
         if finished.first().is_none_or(|line| line.number != batch.written) {
             return Ok(Progress::None);
@@ -191,8 +203,10 @@ impl Pump {
         }
         lines::delete(&mut tx, &batch.id, batch.written + count - 1).await?;
         tx.commit().await?;
-        let is_last = batch.unfed() == 0 && batch.written + count == batch.fed;
-        Ok(if is_large || is_last {
+        if batch.unfed() == 0 && batch.written + count == batch.fed {
+            self.store.finish_batch(batch).await?;
+        }
+        Ok(if is_large {
             Progress::HasMore
         } else {
             Progress::CaughtUp
