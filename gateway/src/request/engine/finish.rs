@@ -22,7 +22,7 @@ use crate::http::errors::{ErrorFormat, RequestError};
 use crate::http::reply::{Failure, Reply};
 use crate::http::response::HttpResponse;
 use crate::http::response_body::ResponseBody;
-use crate::http::{edited_body, hint, server_timing};
+use crate::http::{hint, server_timing};
 use crate::request::count::CountGuard;
 use crate::request::inbound::Inbound;
 use crate::request::route_settings;
@@ -70,7 +70,9 @@ pub(super) async fn finish(
         _ => shared_error,
     };
     limit_retries(route, prepared, status, headers);
-    let owner = prepared.is_sticky.then(|| sticky::take_owner(route, headers));
+    let owner = prepared
+        .is_sticky
+        .then(|| Some((sticky::take_owner(route, headers)?, route.clone())));
     report_times(shared, route, &head.headers, prepared, &mut responded);
     let remedy = find_remedy(route, head, prepared, status);
 
@@ -81,8 +83,8 @@ pub(super) async fn finish(
             .write_hint("an engine responded with 404", request.head.uri.path(), remedy);
         hint::add(&mut response, remedy);
     }
-    if let Some(owner) = owner.flatten() {
-        response = edited_body::edit(response, owner);
+    if let Some((owner, route)) = owner.flatten() {
+        response = sticky::add_owner(&route, request, prepared.is_stored, owner, response);
     }
     Reply { response, failure }
 }
