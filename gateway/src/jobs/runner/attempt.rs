@@ -91,7 +91,7 @@ async fn send_until_end(
             Some(Decision::SendAfter(pause)) => sleep(pause).await,
             Some(Decision::Requeue(retry)) => return End::Requeued(retry),
             Some(Decision::Fail) | None => {
-                let response = message::encode_response(response);
+                let response = message::encode_response(response).with_exception(context.exception());
                 let evidence =
                     route.map_or(Evidence::Neutral, |it| weigh(&it, claim, response.code, failure));
                 return End::Finished(response, evidence);
