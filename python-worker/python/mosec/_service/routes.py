@@ -214,10 +214,10 @@ class Routes:
         self._unrouted.append(stage)
 
     def _openapi(self) -> str:
-        """Returns the OpenAPI document. If routes share a path, it describes the last one."""
+        """Returns the OpenAPI document."""
         from mosec._service import openapi  # workers import this module too, and would start later
 
-        workers = {route.path: stages for route, stages in self.workers.items()}
+        workers = openapi.by_path(dict(enumerate((route.path, stages) for route, stages in self.workers.items())))
         methods = {route.path: self._methods.get(route, ["POST"]) for route in self.workers}
         return openapi.generate(workers, [route.path for route in self.engines], methods)
 
