@@ -112,6 +112,8 @@ def test_an_invented_id_or_cookie_reaches_no_other_pipeline_or_stage(cluster: Cl
 def test_idle_sessions_outlast_scaling_down_a_canary_and_an_update(cluster: Cluster) -> None:
     cluster.deploy(manifest("header"))
     old = one_of_each(cluster.url, "header")
+    for session in old * 2:
+        assert fetch(f"{cluster.url}/header/use/{session.headers['mcp-session-id']}").status == 200
     cluster.mosectl("scale", "app", "header=1")
     wait_for_leaving(cluster, 1)
     assert all(session.check(*cluster.urls) for session in old)

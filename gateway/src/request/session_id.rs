@@ -17,12 +17,16 @@ const MAX_OWNER_BYTES: usize = 20 + 5 + 10 + 16 + 3;
 
 /// Returns the owner of the session that the head of a request names.
 pub(super) fn in_head(route: &Route, head: &Parts) -> Option<Owner> {
-    let text = match route.sessions()? {
+    let in_header = match route.sessions()? {
         Sessions::Cookie => return parse(find_cookie(&head.headers, &cookie_name(route))?),
-        Sessions::Header(name) => head.headers.get(name)?.as_bytes(),
-        Sessions::Field(_) => head.uri.path_and_query()?.as_str().as_bytes(),
+        Sessions::Header(name) => head.headers.get(name).and_then(|value| split(value.as_bytes())),
+        Sessions::Field(_) => None,
     };
-    Some(split(text)?.1)
+    Some(
+        in_header
+            .or_else(|| split(head.uri.path_and_query()?.as_str().as_bytes()))?
+            .1,
+    )
 }
 
 /// Each stage has its own cookie, because apps share a host, and a proxy may change their paths.

@@ -76,6 +76,9 @@ async fn restore_session_id(
     let restore = |text: &[u8]| Some(json::apply(text, session_id::split(text)?.0));
     let head = &mut request.head;
     let owner = session_id::in_head(route, head);
+    if let Some(own) = owner.and_then(|_| restore(head.uri.path_and_query()?.as_str().as_bytes())) {
+        head.uri = with_target(&head.uri, &own)?;
+    }
     match route.sessions() {
         Some(Sessions::Header(name)) => {
             if let Some(value) = head.headers.get_mut(name)
@@ -86,13 +89,6 @@ async fn restore_session_id(
         }
         Some(Sessions::Field(_)) => {
             head.headers.remove(ACCEPT_ENCODING);
-            if let Some(own) = head
-                .uri
-                .path_and_query()
-                .and_then(|it| restore(it.as_str().as_bytes()))
-            {
-                head.uri = with_target(&head.uri, &own)?;
-            }
             // Uploads keep streaming, and keep their bytes.
             let is_text = is_json(&head.headers) || has_text(&head.headers, CONTENT_TYPE, "urlencoded");
             let limit = max_bytes(route, false);
