@@ -15,6 +15,7 @@ THRESHOLDS = {"max_error_rate": "0.5%", "max_p99": "250ms", "min_requests": 7}
 OF_PIPELINES = {
     "pipeline": ["a", "007", "no"],
     "python": ["python-of-nodes", "/opt/nodes/python"],
+    "conda": [["python>=3.12,<3.14", "--channel nodefaults", "ffmpeg"]],
     "requirements": [["numpy>=1,<3", "pillow"]],
     "capacity": [1, 2000],
     "max_request_size": SIZES,
@@ -96,7 +97,10 @@ def random_manifest(rng: random.Random, size: int, share: float = 0.5) -> dict[s
             own["jobs"] = [True, False, {"keep": "7d"}, {"keep": "90s", "parallel": 8}]
             own["timeout"] = ["250ms", "2m"]
             routes.append(route | choose(own) | {"stages": [name]})
-    return choose(OF_PIPELINES) | {"stages": stages, "routes": routes}
+    settings = choose(OF_PIPELINES)
+    if "python" in settings:
+        settings.pop("conda", None)
+    return settings | {"stages": stages, "routes": routes}
 
 
 def to_server(manifest: dict[str, Any]) -> Server:
