@@ -52,6 +52,9 @@ bench-jobs: $(if $(MEASURE),,install-wheel) target/jobs-venv/.installed $(MODELS
 bench-sharing: $(if $(MEASURE),,install-wheel) ## measure how bulk work and clients share a model
 	PYTHONPATH=tests $(or $(MEASURE),$(VENV))/bin/python bench/jobs/sharing.py $(SHARING_ARGS)
 
+bench-large: $(if $(MEASURE),,install-wheel) ## measure a gateway's memory and the latency of small requests beside four videos (needs curl)
+	PYTHONPATH=tests $(PYTHON) bench/large_files.py $(or $(MEASURE),$(VENV)) $(LARGE_ARGS)
+
 bench-link: $(if $(MEASURE),,install-wheel) $(REFERENCE)/.installed ## count the packets, system calls and wake-ups of a request (needs wrk and strace)
 	$(PYTHON) bench/request_cost.py --mosec $(REFERENCE)/bin/python $(addsuffix /bin/python,$(or $(MEASURE),$(VENV))) $(LINK_ARGS)
 

@@ -45,7 +45,7 @@ struct Args {
     #[arg(long, env = "MOSEC_NAME")]
     name: Option<String>,
     /// Directory for the last topology from the control plane. With it, this gateway can start while the
-    /// control plane is down.
+    /// control plane is down. Large bodies also wait here instead of in the temporary directory.
     #[arg(long, env = "MOSEC_DATA_DIR")]
     data_dir: Option<PathBuf>,
     /// Accept and send bodies compressed with gzip or zstd.
@@ -106,6 +106,7 @@ fn run(args: Args) -> anyhow::Result<()> {
         port: args.port,
         http: args.http,
         tracer: args.traces.start(runtime.handle())?,
+        spool_dir: Some(args.data_dir.clone().unwrap_or_else(std::env::temp_dir)),
         data_dir: args.data_dir,
         service_metrics: ServiceMetricsConfig {
             namespace: args.namespace,

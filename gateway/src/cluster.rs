@@ -67,7 +67,8 @@ impl Service {
         let metrics = MetricsRegistry::default();
         register_process(&metrics, "gateway")?;
         register_identity(&metrics, &identity)?;
-        let registry = Registry::new(DispatchMetrics::new(&metrics)?);
+        let mut registry = Registry::new(DispatchMetrics::new(&metrics)?);
+        registry.spool_dir = config.spool_dir.as_deref().map(Into::into);
         let control = ControlClient::new(ClientConfig::live(control_plane.clone(), Some(identity.clone())))
             .context("invalid control-plane addresses")?;
         let connector = QuicConnector::new(&identity, Settings::default()).context("cannot set up QUIC")?;

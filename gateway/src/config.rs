@@ -28,6 +28,8 @@ pub struct Config {
     /// Directory for the last topology, so that the gateway can start without the control plane. If `None`,
     /// the topology is not saved.
     pub data_dir: Option<PathBuf>,
+    /// Directory for large bodies. If `None`, they stay in memory, as workers in the same process need.
+    pub spool_dir: Option<PathBuf>,
     /// Name prefix and buckets of the metrics that MOSEC defines.
     pub service_metrics: ServiceMetricsConfig,
     /// Whether requests and responses may be compressed.
@@ -87,6 +89,7 @@ impl Default for Config {
             tracer: None,
             is_script: false,
             data_dir: None,
+            spool_dir: None,
             service_metrics: ServiceMetricsConfig::default(),
             compression: false,
             max_connections: 8192,

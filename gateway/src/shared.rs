@@ -43,6 +43,8 @@ pub(crate) struct Shared {
     pub(crate) held_memory: BodyMemory,
     /// Memory for the results of jobs while clients read them.
     pub(crate) result_memory: BodyMemory,
+    /// Memory for large requests of jobs that cannot stay in their files. These wait for it without delaying clients.
+    pub(crate) job_memory: BodyMemory,
     pub(crate) job_store: Option<JobStore>,
     /// `None` if compression is disabled, and bodies are passed on unchanged.
     pub(crate) compressor: Option<Compressor>,
@@ -84,6 +86,7 @@ impl Shared {
             body_memory,
             held_memory: BodyMemory::new(config.max_body_bytes / 4, Duration::ZERO),
             result_memory: BodyMemory::new(config.max_body_bytes, config.body_memory_wait),
+            job_memory: BodyMemory::new(config.max_body_bytes, mosec_jobs::EXPIRY),
             job_store: JobStore::new(&config)?,
             compressor: config.compression.then(Compressor::new),
             config,

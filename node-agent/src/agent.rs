@@ -146,6 +146,10 @@ impl Agent {
             Some(arena) => arena,
             None => Arena::new(self.config.arena.clone())?,
         };
+        if pool.spec.has_large_payloads() {
+            // Workers need the other half for their own copies.
+            arena.allow_large(crate::host::memory_bytes() / 2);
+        }
         Ok(pool.arena.get_or_init(|| arena).clone())
     }
 

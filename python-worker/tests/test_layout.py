@@ -22,8 +22,8 @@ def test_only_these_modules_and_names_are_public() -> None:
         "testing upload worker"
     )
     assert " ".join(mosec.__all__) == (
-        "CallError ClientError Context DecodingError Done EncodingError HTTPError Handle Response Runtime SSEWorker "
-        "Secret Server ServerError StepWorker Upload ValidationError Worker get_logger"
+        "CallError ClientError Context DecodingError Done EncodingError FileResponse HTTPError Handle Response "
+        "Runtime SSEWorker Secret Server ServerError StepWorker Upload ValidationError Worker get_logger"
     )
 
 

@@ -46,7 +46,7 @@ def test_exception_is_logged_with_its_remedy(forward: Callable[[Any], Any], hint
         (werkzeug.Response(), "mosec.Response(body, status, headers)"),
         (responses.StreamingResponse([]), "write `yield`"),
         (responses.RedirectResponse("/a"), "status=307"),
-        (responses.FileResponse("a"), "the bytes of the file"),
+        (responses.FileResponse("a"), "mosec.FileResponse"),
         (io.BytesIO(), "the bytes of the file"),
         (Image.new("L", (1, 1)), 'image.save(buffer, "PNG")'),
     ],

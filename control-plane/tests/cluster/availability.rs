@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use mosec_control_plane::{Config, ControlPlane};
 use mosec_telemetry::MetricsRegistry;
-use mosec_types::spec::MAX_LINK_REQUEST_BYTES;
+use mosec_types::spec::MAX_CLUSTER_REQUEST_BYTES;
 use mosec_types::topology::Phase;
 use mosec_types::{PipelineName, Topology};
 use mosec_wire::control::{ClientConfig, ControlClient, ControlError};
@@ -89,14 +89,14 @@ async fn errors_include_the_response_of_a_member_without_a_leader() {
 async fn a_pipeline_with_a_too_large_request_limit_is_rejected() {
     let cluster = Cluster::start(1).await;
     let mut spec = pipeline("p", 1);
-    spec.max_request_bytes = MAX_LINK_REQUEST_BYTES + 1;
+    spec.max_request_bytes = MAX_CLUSTER_REQUEST_BYTES + 1;
     let leader = cluster.leader().await;
     let error = cluster.deploy_once(leader, &spec, 1).await.unwrap_err();
     assert_eq!(error.code(), Code::InvalidArgument);
     assert!(
         error
             .message()
-            .starts_with("max_request_bytes: expected at most 64 MiB")
+            .starts_with("max_request_bytes: expected at most 1 GiB")
     );
 }
 

@@ -10,6 +10,7 @@
 //! internal error.
 
 mod dispatcher;
+pub mod large;
 mod link;
 mod metrics;
 mod outage;

@@ -1,6 +1,7 @@
 //! The dispatchers of a process by stage, and the windows that targets have reported.
 
 use std::collections::HashMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,6 +35,8 @@ const RETIRE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub struct Registry {
     inner: Arc<RwLock<Inner>>,
     metrics: DispatchMetrics,
+    /// The directory in which links receive large results. If `None`, these stay in memory.
+    pub spool_dir: Option<Arc<Path>>,
 }
 
 #[derive(Default)]
@@ -54,6 +57,7 @@ impl Registry {
     pub fn new(metrics: DispatchMetrics) -> Self {
         Self {
             inner: Arc::default(),
+            spool_dir: None,
             metrics,
         }
     }

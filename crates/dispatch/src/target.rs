@@ -54,6 +54,11 @@ pub trait BatchOwner: Send + Sync {
         false
     }
 
+    /// Returns whether the pipeline has [large payloads](crate::large).
+    fn has_large_payloads(&self) -> bool {
+        false
+    }
+
     /// Identifies the link over which the batch has arrived. `None` if the queue is in this process.
     fn link(&self) -> Option<usize> {
         None

@@ -35,7 +35,7 @@ pub enum Error {
 }
 
 impl Error {
-    pub(crate) fn unavailable(cause: impl Into<Cause>) -> Self {
+    pub fn unavailable(cause: impl Into<Cause>) -> Self {
         Self::Unavailable {
             source: Arc::from(cause.into()),
         }

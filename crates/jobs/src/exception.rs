@@ -6,7 +6,7 @@ impl Response {
     /// `line` must have no line break.
     #[must_use]
     pub fn with_exception(mut self, line: &str) -> Self {
-        if self.code >= 500 {
+        if self.code >= 500 && self.message.file().is_none() {
             self.message.head = [line.as_bytes(), &self.message.head].concat().into();
         }
         self

@@ -115,7 +115,38 @@ pub struct Message {
     pub body: Bytes,
 }
 
+/// Begins the head of a message whose body is a file. Its ID and size follow. Gateways of 0.3.0 cannot run such a request.
+/// Neither an exception nor a header can look like it.
+pub(crate) const FILE_MARK: &str = "\n@file ";
+/// Added to the stored status of a response with a file, so that gateways of 0.3.0 serve it with 500 instead.
+pub(crate) const FILE_CODE: i64 = 1000;
+
 impl Message {
+    /// If the body is a file, returns its ID, its size, and the gateway's part of the head.
+    pub(crate) fn file(&self) -> Option<(&str, usize, &[u8])> {
+        let mut fields = self
+            .head
+            .strip_prefix(FILE_MARK.as_bytes())?
+            .splitn(3, |&byte| byte == b' ');
+        let (id, size) = (
+            str::from_utf8(fields.next()?).ok()?,
+            str::from_utf8(fields.next()?).ok()?,
+        );
+        Some((id, size.parse().ok()?, fields.next()?))
+    }
+
+    /// Returns a request whose file is missing. The store accepts it only as the repetition of a job.
+    pub fn omitted() -> Self {
+        Self {
+            head: format!("{FILE_MARK}none 0 ").into(),
+            body: Bytes::new(),
+        }
+    }
+
+    pub(crate) fn file_id(&self) -> Option<&str> {
+        self.file().map(|(id, ..)| id)
+    }
+
     /// Returns the bytes that count for quotas. They include the job's rows, so that empty jobs also have a limit.
     pub(crate) fn size(&self) -> u64 {
         (self.head.len() + self.body.len() + 256) as u64
@@ -149,7 +180,10 @@ impl Outcome {
 
     pub(crate) fn to_stored(&self) -> (i64, Message) {
         match self {
-            Self::Response(response) => (response.code.into(), response.message.clone()),
+            Self::Response(Response { code, message }) => (
+                i64::from(*code) + message.file().map_or(0, |_| FILE_CODE),
+                message.clone(),
+            ),
             Self::Cancelled => (-1, Message::default()),
             Self::Expired => (-2, Message::default()),
             Self::Interrupted => (-3, Message::default()),
@@ -157,7 +191,7 @@ impl Outcome {
     }
 
     pub(crate) fn from_stored(code: i64, head: Bytes, body: Bytes) -> Self {
-        match (code, u16::try_from(code)) {
+        match (code, u16::try_from(code % FILE_CODE)) {
             (_, Ok(code)) => Self::Response(Response {
                 code,
                 message: Message { head, body },

@@ -70,6 +70,8 @@ pub enum ErrorCode {
     UploadLimit = 26,
     /// The process that had the session of the request has ended.
     SessionLost = 27,
+    /// The gateway cannot write a large body to its disk. Links never carry this code.
+    DiskFull = 28,
 }
 
 /// Properties of an error code: one row of the table.
@@ -142,6 +144,7 @@ table! {
     KeyParallelLimit, "key_parallel_limit", 429, false, Yes,   "the API key has too many requests in progress";
     UploadLimit,      "upload_limit",       429, false, Yes,   "too many uploads from this address";
     SessionLost,      "session_lost",       404, false, No,    "the replica of this session has stopped: start a new session";
+    DiskFull,         "disk_full",          507, false, No,    "the gateway has no disk space for a large body";
 }
 
 impl ErrorCode {

@@ -69,6 +69,8 @@ pub enum Feature {
     Sessions,
     /// An engine with the route `/`.
     RootRoute,
+    /// [`PipelineSpec::has_large_payloads`].
+    LargePayloads,
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.
@@ -81,7 +83,7 @@ impl Feature {
     /// The last feature of 0.2.0. That release must run pipelines with its features, so they are not listed as required.
     const LAST_UNLISTED: Self = Self::ModelFiles;
 
-    const ALL: [Self; 28] = [
+    const ALL: [Self; 29] = [
         Self::Args,
         Self::MaxBatchCost,
         Self::SplitRequest,
@@ -110,6 +112,7 @@ impl Feature {
         Self::Conda,
         Self::Sessions,
         Self::RootRoute,
+        Self::LargePayloads,
     ];
 
     /// Returns the name in messages between processes, which never changes.
@@ -138,6 +141,7 @@ impl Feature {
             Self::Conda => "conda",
             Self::Preload => "preload",
             Self::Jobs => "jobs",
+            Self::LargePayloads => "max_request_size above 64MiB",
             Self::RouteTimeout => "timeout of a route",
             Self::FileAttributes => "model_files with attributes",
             Self::RepoTypes => "model_files with types",
@@ -192,6 +196,7 @@ impl Feature {
             Self::Calls => spec.calls().next().is_some(),
             Self::Preload => spec.stages.iter().any(|stage| stage.preload),
             Self::Jobs => spec.has_jobs(),
+            Self::LargePayloads => spec.has_large_payloads(),
             Self::RouteTimeout => spec.routes.iter().any(|route| route.timeout.is_some()),
             Self::FileAttributes => spec.required_features.contains(feature.name()),
             Self::KeyScopes | Self::KeySuccessors | Self::Revocation => false,

@@ -8,6 +8,7 @@ use hyper::header::{
 };
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, StatusCode};
+use mosec_dispatch::large;
 use mosec_types::ErrorCode;
 use mosec_types::error::ClientRetry;
 use serde_json::json;
@@ -27,6 +28,10 @@ pub(crate) const X_SHOULD_RETRY: HeaderName = HeaderName::from_static("x-should-
 pub(crate) const MOSEC_TIMEOUT: HeaderName = HeaderName::from_static("mosec-timeout");
 /// A restarted worker is usually ready after a second.
 const RETRY_AFTER_SECONDS: HeaderValue = HeaderValue::from_static("1");
+
+/// In the extensions of an error: the result was too large for a link, as that of another attempt would be.
+#[derive(Clone)]
+pub(crate) struct OversizeResult;
 
 /// The form in which a client gets errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -159,9 +164,15 @@ impl RequestError {
             .text
             .or_else(|| name_limit(code, format, route, config).map(Bytes::from));
         let cause = text.as_deref().and_then(explain_text);
+        let is_oversize = code == ErrorCode::Worker && text.as_deref() == Some(large::TOO_LARGE.as_bytes());
         let mut response = text_response(code, text);
         let may_have_run = was_queued && route.needed_stages.len() > 1;
-        if let Some(remedy) = hint::of_limit(code, route).or(cause.map(Into::into)) {
+        if is_oversize {
+            response.extensions_mut().insert(OversizeResult);
+        }
+        if is_oversize || (was_queued && code == ErrorCode::BodyTooLarge) {
+            hint::add(&mut response, hint::RESULT_SIZE);
+        } else if let Some(remedy) = hint::of_limit(code, route).or(cause.map(Into::into)) {
             hint::add(&mut response, &remedy);
         }
         if self.expired_in_queue {
@@ -173,7 +184,7 @@ impl RequestError {
             ErrorFormat::Text if route.is_sse_worker() => for_streaming_route(response, code),
             ErrorFormat::Text => response,
             _ => {
-                if !allows_retry(code, route, was_queued) {
+                if is_oversize || !allows_retry(code, route, was_queued) {
                     let headers = response.headers_mut();
                     headers.insert(X_SHOULD_RETRY, HeaderValue::from_static("false"));
                 }
@@ -238,6 +249,7 @@ fn exists_in_mosec(code: ErrorCode) -> bool {
             | ErrorCode::KeyRateLimit
             | ErrorCode::KeyParallelLimit
             | ErrorCode::UploadLimit
+            | ErrorCode::DiskFull
     )
 }
 

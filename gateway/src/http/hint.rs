@@ -2,6 +2,7 @@
 
 use hyper::header::{HeaderName, HeaderValue};
 use mosec_types::ErrorCode;
+use mosec_types::spec::MAX_CLUSTER_REQUEST_BYTES;
 use mosec_types::text::list_some;
 use percent_encoding::{CONTROLS, utf8_percent_encode};
 
@@ -15,6 +16,9 @@ pub(crate) const DOUBLE_VERSION: &str =
     "the client adds the version to the path: remove /v1 from its base URL";
 pub(crate) const OTHER_ORIGIN: &str =
     "to let a page of another origin call this path, add its origin to --cors-origins";
+/// For data that a stage has created.
+pub(crate) const RESULT_SIZE: &str = "between nodes, a result may have 64 MiB, or 1 GiB if `max_request_size` is above \
+    64MiB; a call may have 64 MiB: store larger data elsewhere, and pass its URL";
 
 pub(crate) fn add(response: &mut HttpResponse, hint: &str) {
     if let Ok(value) = HeaderValue::try_from(utf8_percent_encode(hint, CONTROLS).to_string()) {
@@ -83,6 +87,7 @@ pub(crate) fn of_limit(code: ErrorCode, route: &Route) -> Option<String> {
                 limits.join(", then ")
             )
         }
+        ErrorCode::DiskFull => "give the gateway a --data-dir with more free space".into(),
         ErrorCode::QueueFull => format!(
             "the limit is {} waiting requests: add replicas, or raise --capacity of the script or `capacity` of the pipeline",
             pipeline.capacity
@@ -92,6 +97,11 @@ pub(crate) fn of_limit(code: ErrorCode, route: &Route) -> Option<String> {
 }
 
 pub(crate) fn of_size(max_bytes: u64) -> String {
+    if max_bytes >= MAX_CLUSTER_REQUEST_BYTES {
+        return format!(
+            "the limit is {max_bytes} bytes, and a cluster allows no higher `max_request_size`: split the data, or send its URL"
+        );
+    }
     format!(
         "the limit is {max_bytes} bytes: raise --max-request-size of the script or `max_request_size` of the pipeline"
     )

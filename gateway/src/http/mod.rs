@@ -6,6 +6,7 @@ pub(crate) mod cors;
 pub(crate) mod edited_body;
 pub(crate) mod errors;
 pub(crate) mod events;
+pub(crate) mod file_body;
 pub(crate) mod hint;
 pub(crate) mod json;
 pub(crate) mod reply;

@@ -3,13 +3,18 @@
 //! A body that has already arrived is used without a timer or a copy. Before the gateway waits for the rest
 //! of a body, it checks whether it would reject the request anyway.
 
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Frame, Incoming};
+use mosec_dispatch::Payload;
+use mosec_dispatch::large::{self, Spool};
 use mosec_types::ErrorCode;
+use mosec_wire::link::PayloadFile;
 use tokio::time::Instant;
 
 use crate::access_log;
@@ -30,18 +35,23 @@ const DECLARED_INITIAL_BYTES: usize = 4 << 20;
 const MAX_DISCARDED_BYTES: usize = 16 << 20;
 pub(crate) const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Memory for the buffer of a body that goes to the disk.
+const SPOOL_BYTES: usize = 2 << 20;
+
 pub(crate) enum RequestBody {
     /// The client still sends the body, or the gateway has not asked for it yet.
     Arriving(Incoming),
     /// The whole body. The code that has read it is responsible for the limits of size and memory.
     Read(Bytes),
+    /// The whole body, on the disk or in the job store.
+    File(Arc<dyn PayloadFile>),
 }
 
 impl RequestBody {
-    /// Returns the body if it has been read.
+    /// Returns the body if it is in memory.
     pub(crate) fn bytes(&self) -> Option<&Bytes> {
         match self {
-            Self::Arriving(_) => None,
+            Self::Arriving(_) | Self::File(_) => None,
             Self::Read(body) => Some(body),
         }
     }
@@ -51,6 +61,16 @@ impl RequestBody {
         match self {
             Self::Arriving(body) => body.size_hint().exact(),
             Self::Read(body) => Some(body.len() as u64),
+            Self::File(file) => Some(file.size() as u64),
+        }
+    }
+}
+
+impl From<Payload> for RequestBody {
+    fn from(payload: Payload) -> Self {
+        match payload {
+            Payload::File(file) => Self::File(file),
+            other => Self::Read(other.to_bytes()),
         }
     }
 }
@@ -67,6 +87,8 @@ pub(crate) struct BodyReader<'a> {
     pub(crate) memory: &'a BodyMemory,
     pub(crate) permit: &'a mut MemoryPermit,
     pub(crate) max_bytes: usize,
+    /// If set, a large body goes to a file in this directory.
+    pub(crate) spool_dir: Option<&'a Path>,
     /// Contains the timeouts.
     pub(crate) config: &'a Config,
     /// Whether the client sends the body only after `100 Continue`. Hyper sends this response when the body
@@ -87,7 +109,7 @@ impl BodyReader<'_> {
         mut self,
         check_admission: impl Fn() -> Result<(), ErrorCode>,
         admit_upload: impl Fn() -> Result<UploadPermit, ErrorCode>,
-    ) -> Result<Bytes, ErrorCode> {
+    ) -> Result<Payload, ErrorCode> {
         let result = self.read_whole(check_admission, admit_upload).await;
         if let Ok(body) = &result {
             access_log::record(|line| line.request_bytes = Some(body.len() as u64));
@@ -106,7 +128,7 @@ impl BodyReader<'_> {
         &mut self,
         check_admission: impl Fn() -> Result<(), ErrorCode>,
         admit_upload: impl Fn() -> Result<UploadPermit, ErrorCode>,
-    ) -> Result<Bytes, ErrorCode> {
+    ) -> Result<Payload, ErrorCode> {
         let declared_bytes = self
             .body
             .size_hint()
@@ -154,12 +176,18 @@ impl BodyReader<'_> {
             }
             if received.is_empty() && self.body.is_end_stream() {
                 self.memory.grow(self.permit, data.len()).await?;
-                return Ok(data);
+                return Ok(Payload::Bytes(data));
             }
             let upload = match &mut upload {
                 Some(upload) => upload,
                 None => upload.insert(admit_upload()?),
             };
+            if self.spool_dir.is_some()
+                && declared_bytes.unwrap_or(received.len() + data.len()) > large::THRESHOLD_BYTES
+            {
+                let spool = Spool::new(self.spool_dir, declared_bytes.unwrap_or(0));
+                return Box::pin(self.read_large(spool, [received.into(), data], upload)).await;
+            }
             self.append(&mut received, &data, declared_bytes, upload).await?;
         }
         if received.len() < received.capacity() / 2 {
@@ -168,7 +196,35 @@ impl BodyReader<'_> {
             self.permit.shrink(received.capacity());
         }
         // This conversion does not copy.
-        Ok(received.into())
+        Ok(Payload::Bytes(received.into()))
+    }
+
+    /// Writes the start of a large body to the spool, and then its rest.
+    async fn read_large(
+        &mut self,
+        mut spool: Spool,
+        start: [Bytes; 2],
+        upload: &mut UploadPermit,
+    ) -> Result<Payload, ErrorCode> {
+        upload.grow(SPOOL_BYTES).await?;
+        self.memory.grow(self.permit, SPOOL_BYTES).await?;
+        for data in start {
+            spool.write(&data).await?;
+        }
+        self.permit.shrink(SPOOL_BYTES);
+        let started = Instant::now();
+        while let Some(frame) = self.wait_for_frame(started, spool.size()).await? {
+            let data = frame
+                .map_err(|_| ErrorCode::BodyUnreadable)?
+                .into_data()
+                .unwrap_or_default();
+            if data.len() > self.max_bytes - spool.size() {
+                return Err(ErrorCode::BodyTooLarge);
+            }
+            spool.write(&data).await?;
+            tokio::task::yield_now().await;
+        }
+        spool.finish().await
     }
 
     /// Waits for the next frame until one of the timeouts expires.

@@ -18,6 +18,8 @@ pub(crate) enum ResponseBody {
     Full(FullBody),
     Events(Stream),
     Engine(Stream),
+    /// A complete result that is not in memory.
+    File(Stream),
     /// One of the others, which the access log measures. Only hyper sees it.
     Logged(Stream),
 }
@@ -70,7 +72,7 @@ impl ResponseBody {
     pub(crate) fn full_bytes(&self) -> Option<&Bytes> {
         match self {
             Self::Full(body) => Some(&body.remaining).filter(|bytes| !bytes.is_empty()),
-            Self::Events(_) | Self::Engine(_) | Self::Logged(_) => None,
+            Self::Events(_) | Self::Engine(_) | Self::File(_) | Self::Logged(_) => None,
         }
     }
 }
@@ -95,21 +97,27 @@ impl Body for ResponseBody {
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         match self.get_mut() {
             Self::Full(body) => Poll::Ready(body.next_chunk().map(|bytes| Ok(Frame::data(bytes)))),
-            Self::Events(body) | Self::Engine(body) | Self::Logged(body) => body.as_mut().poll_frame(context),
+            Self::Events(body) | Self::Engine(body) | Self::File(body) | Self::Logged(body) => {
+                body.as_mut().poll_frame(context)
+            }
         }
     }
 
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Full(body) => body.remaining.is_empty(),
-            Self::Events(body) | Self::Engine(body) | Self::Logged(body) => body.is_end_stream(),
+            Self::Events(body) | Self::Engine(body) | Self::File(body) | Self::Logged(body) => {
+                body.is_end_stream()
+            }
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Full(body) => SizeHint::with_exact(body.remaining.len() as u64),
-            Self::Events(body) | Self::Engine(body) | Self::Logged(body) => body.size_hint(),
+            Self::Events(body) | Self::Engine(body) | Self::File(body) | Self::Logged(body) => {
+                body.size_hint()
+            }
         }
     }
 }

@@ -3,12 +3,14 @@
 use hyper::header::{CACHE_CONTROL, HeaderValue, RETRY_AFTER};
 use hyper::http::request::Parts;
 use hyper::{Method, StatusCode};
+use mosec_dispatch::Payload;
 use mosec_jobs::{Error, Job, Outcome, Removed, Status, Store};
 use serde::Serialize;
 
 use super::caller::Caller;
 use super::{failure, message};
 use crate::http::errors::{self, ErrorFormat};
+use crate::http::file_body;
 use crate::http::response::{self, HttpResponse};
 use crate::limits::body_memory::MemoryPermit;
 use crate::shared::Shared;
@@ -97,7 +99,14 @@ async fn result(shared: &Shared, store: &Store, id: &str, owner: &str, format: E
             None => return Ok(None),
         }
     }
+    let body = match &outcome {
+        Some(Outcome::Response(stored)) => Some(store.open(&stored.message).1),
+        _ => None,
+    };
     let mut response = replay(status, outcome, format);
+    if let Some(file @ Payload::File(_)) = body {
+        file_body::set(&mut response, file, ());
+    }
     response
         .headers_mut()
         .insert(STATUS_HEADER, HeaderValue::from_static(status.as_str()));

@@ -22,17 +22,21 @@ pub(super) fn decode_target(head: &[u8]) -> Option<(IpAddr, Uri)> {
     Some((peer.parse().ok()?, target.parse().ok()?))
 }
 
-/// Converts a response that is not a stream.
+/// Converts a response that is not a stream. If its body is already in the store, its extensions have the message.
 pub(super) fn encode_response(mut response: HttpResponse) -> Response {
-    response.headers_mut().remove(CONTENT_LENGTH);
-    response.headers_mut().remove(DATE);
     Response {
         code: response.status().as_u16(),
-        message: Message {
-            head: encode(String::new(), response.headers()),
+        message: response.extensions_mut().remove().unwrap_or_else(|| Message {
+            head: encode_response_head(response.headers_mut()),
             body: response.body().full_bytes().cloned().unwrap_or_default(),
-        },
+        }),
     }
+}
+
+pub(super) fn encode_response_head(headers: &mut HeaderMap) -> Bytes {
+    headers.remove(CONTENT_LENGTH);
+    headers.remove(DATE);
+    encode(String::new(), headers)
 }
 
 pub(super) fn decode_response(stored: Response) -> HttpResponse {

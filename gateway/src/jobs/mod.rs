@@ -8,6 +8,7 @@ mod background;
 mod bulk;
 mod caller;
 mod failure;
+mod large;
 mod message;
 mod operator;
 mod prefer;

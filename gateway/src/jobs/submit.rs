@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use hyper::header::{ACCEPT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, HeaderValue, LOCATION};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, StatusCode};
+use mosec_dispatch::Payload;
+use mosec_dispatch::large::THRESHOLD_BYTES;
 use mosec_jobs::{Idempotency, Job, Message, NewJob};
 use mosec_types::ErrorCode;
 
 use super::caller::Caller;
 use super::prefer::{PREFER, RESPOND_ASYNC};
-use super::{api, failure, message, template, webhooks};
+use super::{api, failure, large, message, template, webhooks};
 use crate::access_log;
 use crate::http::compression::ContentCoding;
 use crate::http::connection_headers::remove_connection_headers;
@@ -35,11 +36,8 @@ pub(super) async fn handle(shared: &Arc<Shared>, request: &mut Inbound) -> HttpR
     let accepted = ContentCoding::preferred(&request.head.headers);
     let reply = match request::admit(shared, request).await {
         Ok(admitted) if admitted.route.jobs.is_none() => request::run(shared, admitted, request).await,
-        Ok(Admitted { route, id }) => match receive_job(shared, &route, request).await {
-            Ok(body) => {
-                let response = store(shared, &route, owner, request, &body).await;
-                return response::complete(response, id, &request.head.method);
-            }
+        Ok(Admitted { route, id }) => match receive(shared, &route, owner, request).await {
+            Ok(response) => return response::complete(response, id, &request.head.method),
             Err(code) => request::reject(shared, &route, id, &request.head, code.into()),
         },
         Err(reply) => reply,
@@ -50,12 +48,41 @@ pub(super) async fn handle(shared: &Arc<Shared>, request: &mut Inbound) -> HttpR
     }
 }
 
+/// Refuses a large request before its upload if the store has no room for it.
+async fn receive(
+    shared: &Shared,
+    route: &Route,
+    owner: String,
+    request: &mut Inbound,
+) -> Result<HttpResponse, ErrorCode> {
+    if let (Some(store), Some(bytes)) = (&shared.job_store, request.body.length())
+        && route.pipeline.has_large_payloads()
+        && (THRESHOLD_BYTES as u64..=route.pipeline.max_request_bytes).contains(&bytes)
+    {
+        let key = request.head.headers.get(IDEMPOTENCY_KEY);
+        let job = NewJob {
+            idempotency: key.map(|key| Idempotency::new(key.as_bytes(), &[])),
+            ..template::for_route(route, owner.clone())
+        };
+        if let Err(error) = async { store.get().await?.upload_request(&job, bytes).await }.await {
+            request.discard_body().await;
+            return Ok(failure::of_store(
+                shared,
+                &error,
+                ErrorFormat::of(route, &request.head.headers),
+            ));
+        }
+    }
+    let body = receive_job(shared, route, request).await?;
+    Ok(store(shared, route, owner, request, &body).await)
+}
+
 async fn store(
     shared: &Shared,
     route: &Route,
     owner: String,
     request: &Inbound,
-    body: &Bytes,
+    body: &Payload,
 ) -> HttpResponse {
     let Inbound { head, origin, .. } = request;
     let format = ErrorFormat::of(route, &head.headers);
@@ -72,15 +99,25 @@ async fn store(
     };
     let request = Message {
         head: message::encode_request(origin.peer, target(head), &stored_headers(shared, route, head)),
-        body: body.clone(),
+        body: body.to_bytes(),
     };
-    let job = NewJob {
+    let mut job = NewJob {
         request,
         idempotency,
         webhook,
         ..template::for_route(route, owner)
     };
-    match async { store.get().await?.submit(job).await }.await {
+    let submit = async {
+        let store = store.get().await?;
+        if large::needs_file(route, body) {
+            job.request = match store.upload_request(&job, body.len() as u64).await? {
+                Some(upload) => Box::pin(large::save(upload, &job.request.head, body)).await?,
+                None => Message::omitted(),
+            };
+        }
+        store.submit(job).await
+    };
+    match submit.await {
         Ok(submitted) => {
             let labels = [route.pipeline.name.as_str(), &route.path];
             let counter = shared
@@ -133,7 +170,7 @@ fn stored_headers(shared: &Shared, route: &Route, head: &Parts) -> HeaderMap {
 }
 
 /// Hashes the target and the body. Leaves out the boundary of a form, because clients choose a new one for each try.
-async fn idempotency(head: &Parts, body: &Bytes) -> Result<Option<Idempotency>, ErrorCode> {
+async fn idempotency(head: &Parts, body: &Payload) -> Result<Option<Idempotency>, ErrorCode> {
     let Some(key) = head
         .headers
         .get(IDEMPOTENCY_KEY)
@@ -147,6 +184,14 @@ async fn idempotency(head: &Parts, body: &Bytes) -> Result<Option<Idempotency>, 
         .and_then(form_boundary)
         .map(|boundary| format!("--{boundary}"));
     let target = target(head).to_owned();
+    if matches!(body, Payload::File(_)) {
+        let digest = Box::pin(large::hash(body.clone(), delimiter.as_deref())).await;
+        let digest = digest.map_err(|_| ErrorCode::Internal)?;
+        return Ok(Some(Idempotency::new(
+            key.as_bytes(),
+            &[target.as_bytes(), digest.as_ref()],
+        )));
+    }
     let hash = move |body: &[u8]| {
         let (mut pieces, mut start) = (vec![target.as_bytes()], 0);
         if let Some(delimiter) = &delimiter {
@@ -158,5 +203,5 @@ async fn idempotency(head: &Parts, body: &Bytes) -> Result<Option<Idempotency>, 
         pieces.push(&body[start..]);
         Some(Idempotency::new(key.as_bytes(), &pieces))
     };
-    body_work::run(body.clone(), hash).await
+    body_work::run(body.to_bytes(), hash).await
 }

@@ -61,7 +61,7 @@ pub(crate) fn code_of_status(status: u16) -> ErrorCode {
 fn is_overload_or_shutdown(code: ErrorCode) -> bool {
     matches!(
         code,
-        ErrorCode::QueueFull | ErrorCode::Draining | ErrorCode::BodyMemory
+        ErrorCode::QueueFull | ErrorCode::Draining | ErrorCode::BodyMemory | ErrorCode::DiskFull
     )
 }
 

@@ -1,17 +1,18 @@
 //! Hot path. Waits for the outcome of a request that is not a stream, and creates its response.
 
 use hyper::HeaderMap;
-use mosec_dispatch::Outcome;
+use mosec_dispatch::{Outcome, Payload};
 use mosec_types::{ErrorCode, RequestId};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::enqueue::ReceivedRequest;
 use super::expiry;
+use super::inbound::Inbound;
 use crate::access_log;
 use crate::http::errors::{ErrorFormat, RequestError};
 use crate::http::reply::Reply;
-use crate::http::{response, server_timing, worker_response};
+use crate::http::{file_body, response, server_timing, worker_response};
 use crate::routing::route::Route;
 use crate::shared::Shared;
 
@@ -36,6 +37,32 @@ pub(super) async fn wait_for_outcome(
         Ok(Err(_)) => Err(ErrorCode::Internal.into()),
         Err(_) => Err(expired(false)),
     }
+}
+
+/// Same as [`create_reply`], for a result in a file. The request counts as in flight until its client has the file.
+pub(super) async fn create_file_reply(
+    shared: &Shared,
+    route: &Route,
+    id: RequestId,
+    request: &mut Inbound,
+    mut outcome: Outcome,
+    started: Instant,
+) -> Result<Reply, RequestError> {
+    let Payload::File(file) = outcome.payload else {
+        return Err(ErrorCode::Internal.into());
+    };
+    // The first block has the head of a worker's `Response`.
+    let first = file.clone().read(0).await.map_err(|_| ErrorCode::Internal)?;
+    outcome.payload = Payload::Bytes(first.clone());
+    let mut reply = create_reply(shared, route, id, &request.head.headers, outcome, started);
+    // If the head is invalid, the body is the text of an error instead of the rest of this block.
+    if let Some(body) = reply.response.body().full_bytes()
+        && body.as_ptr_range().end == first.as_ptr_range().end
+    {
+        let body = file_body::skip(file, first.len() - body.len());
+        file_body::set(&mut reply.response, body, std::mem::take(&mut request.permits));
+    }
+    Ok(reply)
 }
 
 /// Creates the reply to a request that is not a stream, and records its result and latency.

@@ -46,7 +46,7 @@ pub(super) fn enqueue(
             deadline: received.deadline(route),
             arrived: received.arrived,
             headers,
-            payload: Payload::Bytes(received.body.clone()),
+            payload: received.body.clone(),
             losses: received.losses,
             affinity: received.affinity,
             // The metrics contain the spans of all requests except streams and requests with a connection.
@@ -105,7 +105,7 @@ fn traced_stages(route: &Route) -> TracedStages {
 pub(super) struct ReceivedRequest {
     pub(super) id: RequestId,
     /// Empty for an engine, which gets the body over a connection.
-    pub(super) body: Bytes,
+    pub(super) body: Payload,
     method: Method,
     /// Lines before the headers of the client, such as [`headers::method_and_query`].
     first_lines: Bytes,
@@ -134,7 +134,7 @@ pub(super) struct Session {
 }
 
 impl ReceivedRequest {
-    pub(super) fn new(id: RequestId, request: &Inbound, body: Bytes) -> Self {
+    pub(super) fn new(id: RequestId, request: &Inbound, body: Payload) -> Self {
         Self {
             id,
             body,
@@ -273,6 +273,10 @@ impl ResponseSink for OutcomeSender {
 
     fn is_wanted(&self) -> bool {
         !self.0.is_closed()
+    }
+
+    fn takes_files(&self) -> bool {
+        true
     }
 
     fn can_resend(&self) -> bool {

@@ -12,7 +12,8 @@ use tokio::time::{Instant, sleep_until};
 use super::count::CountGuard;
 use super::early_head::Waiting;
 use super::inbound::Inbound;
-use super::receive::{max_bytes, read_early};
+use super::large;
+use super::receive::{max_bytes, store_early};
 use crate::access_log;
 use crate::http::errors::RequestError;
 use crate::http::reply::Reply;
@@ -69,7 +70,8 @@ async fn hold(
     // Hyper notices a disconnect only after the body. An engine accepts bodies of any size, so large ones stay with the client.
     if !route.is_engine() || request.body.length().is_some_and(|bytes| bytes <= limit) {
         let limit = max_bytes(route, has_coding && shared.compressor.is_some());
-        read_early(shared, request, limit).await?;
+        let dir = large::spool_dir(shared, route, &request.head.headers);
+        store_early(shared, request, limit, dir).await?;
     }
     let (body, mut memory) = (request.body.bytes(), MemoryPermit::default());
     shared

@@ -3,10 +3,11 @@
 use std::mem::take;
 use std::sync::Arc;
 
+use mosec_dispatch::Payload;
 use mosec_types::{ErrorCode, RequestId};
 use tokio::time::Instant;
 
-use super::complete_response::{create_reply, wait_for_outcome};
+use super::complete_response::{create_file_reply, create_reply, wait_for_outcome};
 use super::count::CountGuard;
 use super::enqueue::{PendingResponse, ReceivedRequest, enqueue};
 use super::inbound::Inbound;
@@ -75,6 +76,9 @@ async fn infer(
         let outcome = wait_for_outcome(shared, route, &received, pending).await;
         let outcome = outcome.inspect_err(|error| route.record_result(error.code, started.elapsed()))?;
         let Some(returned) = outcome.returned else {
+            if matches!(outcome.payload, Payload::File(_)) {
+                return Box::pin(create_file_reply(shared, route, id, request, outcome, started)).await;
+            }
             return Ok(create_reply(shared, route, id, headers, outcome, started));
         };
         received.migrate(&shared.router, route, headers, returned)?;

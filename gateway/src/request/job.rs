@@ -131,6 +131,10 @@ impl ResponseSink for JobSink {
         self.sink.is_wanted()
     }
 
+    fn takes_files(&self) -> bool {
+        self.sink.takes_files()
+    }
+
     fn can_resend(&self) -> bool {
         self.sink.can_resend()
     }

@@ -17,6 +17,7 @@ pub(crate) mod inbound;
 mod infer;
 pub(crate) mod job;
 pub(crate) mod key_rejection;
+mod large;
 mod models;
 pub(crate) mod receive;
 mod response_id;

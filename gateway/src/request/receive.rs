@@ -1,13 +1,16 @@
 //! Hot path. Receives the body of a request. The request gets its place first, so that a draining gateway stores no bodies.
 
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::Version;
 use hyper::header::{CONTENT_ENCODING, EXPECT};
+use mosec_dispatch::Payload;
 use mosec_types::ErrorCode;
 
 use super::inbound::Inbound;
+use super::large;
 use crate::http::compression::ContentCoding;
 use crate::http::request_body::{BodyReader, RequestBody};
 use crate::limits::body_memory::MemoryPermit;
@@ -19,7 +22,7 @@ pub(super) async fn receive_body(
     shared: &Shared,
     route: &Route,
     request: &mut Inbound,
-) -> Result<Bytes, ErrorCode> {
+) -> Result<Payload, ErrorCode> {
     let coding = match shared.compressor {
         Some(_) => ContentCoding::of_request(&request.head.headers),
         None => Ok(None),
@@ -40,11 +43,15 @@ pub(super) async fn receive_body(
             })
     };
     let limit = max_bytes(route, coding.is_some());
-    let mut body = read(shared, request, limit, &mut memory, check_admission).await?;
+    let dir = large::spool_dir(shared, route, &request.head.headers);
+    let mut body = match read(shared, request, limit, dir, &mut memory, check_admission).await? {
+        Payload::Bytes(body) => body,
+        file => return Ok(file),
+    };
     if let Some(coding) = coding {
         body = decompress(shared, route, coding, body, &mut memory).await?;
     }
-    Ok(memory.attach_to(body))
+    Ok(Payload::Bytes(memory.attach_to(body)))
 }
 
 /// Same as [`receive_body`], for a request that becomes a job. Its route may have a full queue or no replica.
@@ -52,19 +59,20 @@ pub(crate) async fn receive_job(
     shared: &Shared,
     route: &Route,
     request: &mut Inbound,
-) -> Result<Bytes, ErrorCode> {
+) -> Result<Payload, ErrorCode> {
     let coding = ContentCoding::of_request(&request.head.headers).transpose();
     let coding = coding.filter(|_| shared.compressor.is_some() && !route.is_engine());
-    let body = read_early(shared, request, max_bytes(route, coding.is_some())).await?;
+    let dir = large::spool_dir(shared, route, &request.head.headers);
+    let body = store_early(shared, request, max_bytes(route, coding.is_some()), dir).await?;
     let Some(coding) = coding.transpose()? else {
         return Ok(body);
     };
     let mut memory = MemoryPermit::default();
-    let plain = decompress(shared, route, coding, body, &mut memory).await?;
+    let plain = decompress(shared, route, coding, body.to_bytes(), &mut memory).await?;
     let plain = memory.attach_to(plain);
     request.head.headers.remove(CONTENT_ENCODING);
     request.body = RequestBody::Read(plain.clone());
-    Ok(plain)
+    Ok(Payload::Bytes(plain))
 }
 
 /// Reserves a place for a request that cannot be queued yet, and reads its body. The request keeps both for later steps, so
@@ -74,15 +82,28 @@ pub(crate) async fn read_early(
     request: &mut Inbound,
     max_bytes: usize,
 ) -> Result<Bytes, ErrorCode> {
+    Ok(store_early(shared, request, max_bytes, None).await?.to_bytes())
+}
+
+/// Same as [`read_early`], but a large body goes to a file in `spool_dir`.
+pub(super) async fn store_early(
+    shared: &Shared,
+    request: &mut Inbound,
+    max_bytes: usize,
+    spool_dir: Option<&Path>,
+) -> Result<Payload, ErrorCode> {
     if let Err(code) = shared.admission.reserve(&mut request.permits) {
         request.discard_body().await;
         return Err(code);
     }
     let mut memory = MemoryPermit::default();
-    let body = read(shared, request, max_bytes, &mut memory, || Ok(())).await;
+    let body = read(shared, request, max_bytes, spool_dir, &mut memory, || Ok(())).await;
     request.head.headers.remove(EXPECT);
-    let body = memory.attach_to(body?);
-    request.body = RequestBody::Read(body.clone());
+    let body = match body? {
+        Payload::Bytes(body) => Payload::Bytes(memory.attach_to(body)),
+        file => file,
+    };
+    request.body = body.clone().into();
     Ok(body)
 }
 
@@ -96,21 +117,25 @@ async fn read(
     shared: &Shared,
     request: &mut Inbound,
     max_bytes: usize,
+    spool_dir: Option<&Path>,
     permit: &mut MemoryPermit,
     check_admission: impl Fn() -> Result<(), ErrorCode>,
-) -> Result<Bytes, ErrorCode> {
+) -> Result<Payload, ErrorCode> {
     let Inbound {
         head, body, origin, ..
     } = request;
     let body = match body {
         RequestBody::Arriving(body) => body,
-        RequestBody::Read(body) => return Ok(body.clone()),
+        RequestBody::Read(body) => return Ok(Payload::Bytes(body.clone())),
+        RequestBody::File(file) if spool_dir.is_some() => return Ok(Payload::File(file.clone())),
+        RequestBody::File(file) => return Box::pin(large::load(shared, Payload::File(file.clone()))).await,
     };
     let reader = BodyReader {
         body,
         memory: &shared.body_memory,
         permit,
         max_bytes,
+        spool_dir,
         config: &shared.config,
         expects_continue: head.headers.contains_key(EXPECT),
         blocks_next_request: head.version <= Version::HTTP_11,

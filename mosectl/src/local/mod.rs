@@ -97,6 +97,7 @@ impl LocalCluster {
             tracer: tracer.clone(),
             default_job_store: Some(data_dir.join("jobs/jobs.db")),
             default_job_drain: JOB_DRAIN,
+            spool_dir: Some(data_dir.to_path_buf()),
             ..Default::default()
         };
         let gateway = identity(Role::Gateway, "gateway")?;

@@ -2,8 +2,8 @@
 
 use mosec_types::rollout::DEFAULT_MIN_REQUESTS;
 use mosec_types::spec::{
-    DEFAULT_CAPACITY, MAX_LINK_REQUEST_BYTES, MAX_MODEL_BYTES, MAX_MODELS, MAX_PARALLEL_JOBS, MAX_REPLICAS,
-    MAX_REQUIREMENT_BYTES, MAX_REQUIREMENTS, MAX_STAGES,
+    DEFAULT_CAPACITY, MAX_CLUSTER_REQUEST_BYTES, MAX_MODEL_BYTES, MAX_MODELS, MAX_PARALLEL_JOBS,
+    MAX_REPLICAS, MAX_REQUIREMENT_BYTES, MAX_REQUIREMENTS, MAX_STAGES,
 };
 use serde_json::{Value, json};
 
@@ -69,7 +69,7 @@ pub(super) fn pipeline() -> Vec<Key> {
              requests get 429. If a later one is full, the previous stage waits.",
         ),
         Key::size("max_request_size")
-            .with("maximum", MAX_LINK_REQUEST_BYTES)
+            .with("maximum", MAX_CLUSTER_REQUEST_BYTES)
             .above_zero()
             .with("default", "10MiB")
             .help(

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mosec_dispatch::{Payload, Request, UpstreamCredit};
+use mosec_dispatch::{Payload, Request, UpstreamCredit, large};
 use mosec_shm_ring::{ITEM_EGRESS, ITEM_INGRESS, ITEM_ROUTE_SHIFT, ResponseItem};
 use mosec_types::{ErrorCode, RouteIndex, StageIndex, StageKey};
 use tokio::time::Instant;
@@ -60,6 +60,10 @@ impl Pool {
                 _ if request.deadline <= now => request.fail(ErrorCode::DeadlineExceeded),
                 // The worker had no memory for the text of the error.
                 _ if !code.is_ok() && item.payload.is_empty() => request.fail(code),
+                // A tunnel copies it in pieces.
+                _ if item.payload.len() > large::THRESHOLD_BYTES && self.spec.has_large_payloads() => {
+                    request.respond(code, Payload::Slice(item.payload));
+                }
                 // This is the only copy out of shared memory.
                 _ => request.respond(code, Payload::Bytes(item.payload.to_bytes())),
             }

@@ -3,3 +3,4 @@
 mod batches;
 mod responder;
 pub(crate) mod server;
+mod transfers;

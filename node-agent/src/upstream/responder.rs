@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mosec_dispatch::large::{self, TOO_LARGE};
 use mosec_dispatch::retry::FailureCause;
 use mosec_dispatch::{Outcome, Payload, ResponseSink, Returned, Tunnel, job};
 use mosec_shm_ring::now_micros;
@@ -13,6 +14,7 @@ use mosec_wire::link::frame::Frame;
 use mosec_wire::{Disposition, ItemResponse};
 
 use super::batches::{IncomingBatch, UnsentPayload};
+use super::transfers;
 
 /// Maximum size of one request's unsent events if nothing has been sent for [`MAX_STALL`]. This only happens on a slow link,
 /// because gateways read events without waiting for their clients.
@@ -24,7 +26,6 @@ const MAX_UNSENT_BYTES: usize = 8 << 20;
 const EVENT_OVERHEAD_BYTES: usize = 128;
 
 const TOO_SLOW: &str = "internal error: the stream was read too slowly";
-const TOO_LARGE: &str = "internal error: the response is too large to be sent between nodes";
 
 /// Limits the unsent events of one request.
 #[derive(Default)]
@@ -41,6 +42,8 @@ pub(super) struct LinkResponder {
     batch: Arc<IncomingBatch>,
     item: u32,
     is_traced: bool,
+    /// Whether a large result may use a tunnel.
+    has_tunnels: bool,
     /// Set by the first event.
     unsent_events: OnceLock<Arc<UnsentEvents>>,
 }
@@ -51,8 +54,29 @@ impl LinkResponder {
             batch,
             item,
             is_traced,
+            has_tunnels: false,
             unsent_events: OnceLock::new(),
         }
+    }
+
+    pub(super) fn with_tunnels(self, has_tunnels: bool) -> Self {
+        Self { has_tunnels, ..self }
+    }
+
+    /// Sends a large result, and then its response. The task needs no owner, because it ends with the link.
+    #[cold]
+    fn respond_through_tunnel(self: Box<Self>, mut outcome: Outcome) {
+        let result = std::mem::replace(&mut outcome.payload, Payload::Bytes(Bytes::new()));
+        if result.len() > large::MAX_BYTES {
+            return self.finish(self.response(ErrorCode::Worker, TOO_LARGE.into()));
+        }
+        tokio::spawn(async move {
+            match transfers::send_result(&self.batch, self.item, result).await {
+                Ok(()) => self.respond(outcome),
+                // The link has failed, or the upstream has ended the request.
+                Err(error) => self.finish(self.response(ErrorCode::Internal, error.to_string().into())),
+            }
+        });
     }
 
     fn response(&self, code: ErrorCode, payload: Bytes) -> ItemResponse {
@@ -128,6 +152,12 @@ impl ResponseSink for LinkResponder {
     fn respond(self: Box<Self>, outcome: Outcome) {
         if self.is_aborted() {
             return;
+        }
+        if self.has_tunnels
+            && outcome.payload.len() > large::THRESHOLD_BYTES
+            && matches!(outcome.code, ErrorCode::Ok | ErrorCode::Response)
+        {
+            return self.respond_through_tunnel(outcome);
         }
         let mut spans = outcome.spans;
         if self.is_traced {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_dispatch::retry::FailureCause;
-use mosec_dispatch::{DispatchedBatch, Origin, Payload, Request, Responder, Stream, Target, pin};
+use mosec_dispatch::{DispatchedBatch, Origin, Payload, Request, Responder, Stream, Target, large, pin};
 use mosec_types::{ErrorCode, RouteIndex};
 use mosec_wire::link::frame::{Frame, FrameError};
 use mosec_wire::link::transport::{CloseCode, Connection, FrameSender};
@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::batches::{IncomingBatches, RemoteOwner};
 use super::responder::LinkResponder;
+use super::transfers;
 use crate::agent::Agent;
 use crate::pool::Pool;
 use crate::pool::credit_windows::Upstream;
@@ -99,6 +100,10 @@ pub async fn serve_link(
         };
         match frame {
             Ok(Some(Frame::Batch(mut batch))) => {
+                let items = (0..).zip(&mut batch.items);
+                let missing = items
+                    .filter_map(|(at, item)| Some((at, large::from_placeholder(item)?)))
+                    .collect();
                 let is_allowed = may_send(&agent, &batch, upstream);
                 if !is_allowed {
                     agent.metrics.rejected_batches.inc();
@@ -113,7 +118,7 @@ pub async fn serve_link(
                     true => Err(ErrorCode::UnknownStage),
                     false => find_pool(&agent, &mut batch),
                 };
-                handle_batch(pool, batch, is_allowed, &batches, &sender);
+                handle_batch(pool, batch, missing, is_allowed, &batches, &sender);
             }
             Ok(Some(Frame::Cancel { batch, items })) => batches.cancel(batch, &items),
             Ok(Some(other)) => {
@@ -191,10 +196,11 @@ fn find_pool(agent: &Agent, batch: &mut Batch) -> Result<Arc<Pool>, ErrorCode> {
     agent.pool(batch.stage).ok_or(ErrorCode::UnknownStage)
 }
 
-/// Passes a batch to the workers of its stage, or rejects it.
+/// Passes a batch to the workers of its stage, or rejects it. `missing`: the position and size of each large payload.
 fn handle_batch(
     pool: Result<Arc<Pool>, ErrorCode>,
     batch: Batch,
+    missing: Vec<(u32, usize)>,
     is_allowed: bool,
     batches: &Arc<IncomingBatches>,
     sender: &FrameSender,
@@ -212,6 +218,7 @@ fn handle_batch(
         pool.as_ref()
             .map_or(Duration::ZERO, |pool| pool.spec.declared_timeout(route))
     };
+    let has_tunnels = pool.as_ref().is_ok_and(|pool| pool.spec.has_large_payloads());
     let requests = (0..).zip(items).map(|(position, item)| Request {
         id: item.id,
         route: item.route,
@@ -225,7 +232,9 @@ fn handle_batch(
         affinity: item.affinity,
         spans: Vec::new(),
         stream: Stream::new(event_timeout(item.route)),
-        responder: Responder::new(LinkResponder::new(incoming.clone(), position, item.traced)),
+        responder: Responder::new(
+            LinkResponder::new(incoming.clone(), position, item.traced).with_tunnels(has_tunnels),
+        ),
     });
     let requests: Vec<_> = requests.collect();
     match pool {
@@ -235,17 +244,25 @@ fn handle_batch(
                 request.respond(ErrorCode::Internal, text.clone());
             }
         }
-        Ok(pool) => PoolTarget(pool).send(DispatchedBatch {
-            stage,
-            requests,
-            owner: Arc::new(RemoteOwner {
-                batch: incoming,
-                is_movable,
-            }),
-            // Upstreams do not report how long they have waited for further requests.
-            collected: None,
-            part,
-        }),
+        Ok(pool) => {
+            let to_complete = (!missing.is_empty()).then(|| incoming.clone());
+            let batch = DispatchedBatch {
+                stage,
+                requests,
+                owner: Arc::new(RemoteOwner {
+                    batch: incoming,
+                    is_movable,
+                }),
+                // Upstreams do not report how long they have waited for further requests.
+                collected: None,
+                part,
+            };
+            match to_complete {
+                None => PoolTarget(pool).send(batch),
+                // The task needs no owner, because it ends with the link.
+                Some(incoming) => drop(tokio::spawn(transfers::complete(pool, batch, incoming, missing))),
+            }
+        }
         Err(code @ ErrorCode::SessionLost) => requests.into_iter().for_each(|request| request.fail(code)),
         // The upstream has an older or newer topology than this agent, or the link is outdated.
         Err(code) => requests

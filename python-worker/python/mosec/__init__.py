@@ -26,7 +26,7 @@ from mosec._options.secret import Secret
 from mosec.context import Context
 from mosec.errors import CallError, ClientError, DecodingError, EncodingError, HTTPError, ServerError, ValidationError
 from mosec.log import get_logger
-from mosec.response import Response
+from mosec.response import FileResponse, Response
 from mosec.runtime import Runtime
 from mosec.server import Server
 from mosec.upload import Upload
@@ -39,6 +39,7 @@ __all__ = [
     "DecodingError",
     "Done",
     "EncodingError",
+    "FileResponse",
     "HTTPError",
     "Handle",
     "Response",

@@ -31,6 +31,7 @@ pub struct StageConfig {
     pub paces_earlier_stages: bool,
     /// Whether a later stage or a callee can be the cause of a long queue.
     pub waits_for_other_stages: bool,
+    pub has_large_payloads: bool,
 }
 
 impl StageConfig {
@@ -50,6 +51,7 @@ impl StageConfig {
                 Some(_) if is_only_called => spec.start_wait_limit(),
                 _ => Duration::ZERO,
             },
+            has_large_payloads: spec.has_large_payloads(),
             longest: spec.longest_request(),
             is_autoscaled: spec.stages.iter().any(|it| it.max_replicas.is_some()),
             paces_earlier_stages: gets_all_earlier_results(spec, key.stage),

@@ -67,6 +67,12 @@ impl BatchOwner for SentBatch {
             && (has_successor || (!state.is_closed && state.targets.has_open_window()))
     }
 
+    fn has_large_payloads(&self) -> bool {
+        self.dispatcher
+            .upgrade()
+            .is_some_and(|it| it.config.has_large_payloads)
+    }
+
     fn is_movable(&self) -> bool {
         self.is_movable
     }

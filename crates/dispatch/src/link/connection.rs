@@ -11,6 +11,7 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use super::Link;
+use crate::large::{REQUEST_TUNNEL, RESULT_TUNNEL};
 use crate::outage::Linked;
 use crate::policy::targets::TargetId;
 use crate::registry::Registry;
@@ -57,7 +58,7 @@ pub(super) async fn run(connection: Connection, registry: &Registry, node: &Node
     let mut has_drained = false;
     let error = tokio::select! {
         error = receive(&link, connection.receiver, &connection.outdated, registry, id, &mut has_drained) => error,
-        () = accept_tunnels(&link, connection.tunnels) => LinkError::Closed,
+        () = accept_tunnels(&link, connection.tunnels, registry) => LinkError::Closed,
         () = link.sender.peer_exited(SILENCE_LIMIT) => LinkError::Silent(SILENCE_LIMIT),
         () = stop.now.cancelled() => LinkError::Closed,
         () = wait_until_idle(stop, registry, id, &link) => LinkError::Closed,
@@ -71,10 +72,16 @@ pub(super) async fn run(connection: Connection, registry: &Registry, node: &Node
     LinkEnd { error, has_drained }
 }
 
-/// Passes the tunnels of engines to their requests. Never returns.
-async fn accept_tunnels(link: &Link, tunnels: TunnelListener) {
+/// Passes tunnels to their requests. Never returns.
+async fn accept_tunnels(link: &Arc<Link>, tunnels: TunnelListener, registry: &Registry) {
     loop {
-        link.on_tunnel(tunnels.accept().await);
+        let tunnel = tunnels.accept().await;
+        if tunnel.item & (REQUEST_TUNNEL | RESULT_TUNNEL) == 0 {
+            link.on_tunnel(tunnel);
+        } else {
+            // The task needs no owner, because it ends with its stream.
+            tokio::spawn(link.clone().transfer(tunnel, registry.spool_dir.clone()));
+        }
     }
 }
 

@@ -4,8 +4,9 @@
 
 mod connection;
 pub(crate) mod links;
+mod transfers;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use mosec_types::{ErrorCode, NodeId, Span, SpanKind, StageIndex, StageKey};
@@ -16,6 +17,7 @@ use parking_lot::Mutex;
 use prometheus::IntCounter;
 use tokio::time::Instant;
 
+use crate::large;
 use crate::metrics::Snapshot;
 use crate::metrics::link::LinkValues;
 use crate::request::{FailureCause, Request};
@@ -46,6 +48,8 @@ struct OpenBatch {
     unanswered: usize,
     owner: Arc<dyn BatchOwner>,
     sent: Instant,
+    /// By position, the results that have arrived through tunnels ahead of their responses.
+    large_results: BTreeMap<u32, Payload>,
 }
 
 #[expect(clippy::large_enum_variant, reason = "each item begins as a request")]
@@ -114,7 +118,11 @@ impl Link {
                             add_spans(&mut request, &response.spans, batch.sent);
                             request.responder.set_node(&self.node);
                         }
-                        answered.push((request, response.code, response.payload));
+                        let payload = match batch.large_results.remove(&response.item) {
+                            Some(result) if response.payload.is_empty() => result,
+                            _ => Payload::Bytes(response.payload),
+                        };
+                        answered.push((request, response.code, payload));
                     }
                     Disposition::Rejected { losses }
                         if losses > request.losses || response.code == ErrorCode::QueueFull =>
@@ -133,7 +141,7 @@ impl Link {
             (owner, is_finished.then(|| batches.open.remove(&number)).flatten())
         };
         for (request, code, payload) in answered {
-            request.respond(code, Payload::Bytes(payload));
+            request.respond(code, payload);
         }
         let singles = singles
             .into_iter()
@@ -289,7 +297,10 @@ impl Target for Link {
         } = batch;
         let now = Instant::now();
         let is_movable = self.moves_lists && owner.is_movable();
-        let items = requests.iter().map(|request| item(request, now)).collect();
+        let items = requests
+            .iter()
+            .map(|request| item(request, &*owner, now))
+            .collect();
         let number = {
             let mut batches = self.batches.lock();
             if batches.is_closed {
@@ -304,6 +315,7 @@ impl Target for Link {
                 items: requests.into_iter().map(OpenItem::Waiting).collect(),
                 owner,
                 sent: now,
+                large_results: BTreeMap::new(),
             };
             batches.open.insert(number, open);
             number
@@ -328,8 +340,8 @@ impl Target for Link {
     }
 }
 
-fn item(request: &Request, now: Instant) -> Item {
-    Item {
+fn item(request: &Request, owner: &dyn BatchOwner, now: Instant) -> Item {
+    let mut item = Item {
         id: request.id,
         route: request.route,
         remaining: request.deadline.saturating_duration_since(now),
@@ -338,7 +350,11 @@ fn item(request: &Request, now: Instant) -> Item {
         affinity: request.affinity,
         headers: request.origin.add_to_headers(&request.headers),
         payload: request.payload.clone(),
+    };
+    if item.payload.len() > large::THRESHOLD_BYTES {
+        Link::withhold(&mut item, owner);
     }
+    item
 }
 
 /// Adds the node's spans. The rest of the time since `sent` was spent on the link.

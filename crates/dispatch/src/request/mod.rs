@@ -252,6 +252,11 @@ pub trait ResponseSink: Send + Sync {
     /// Returns whether the response is still needed.
     fn is_wanted(&self) -> bool;
 
+    /// Returns whether the result may be a [`Payload::File`].
+    fn takes_files(&self) -> bool {
+        false
+    }
+
     /// Returns whether the request may be returned without a response, because its sender can send it to another revision.
     fn can_resend(&self) -> bool {
         false
@@ -289,6 +294,10 @@ impl Responder {
 
     pub fn is_wanted(&self) -> bool {
         self.0.as_ref().is_some_and(|sink| sink.is_wanted())
+    }
+
+    pub(crate) fn takes_files(&self) -> bool {
+        self.0.as_ref().is_some_and(|sink| sink.takes_files())
     }
 
     pub(crate) fn can_resend(&self) -> bool {

@@ -86,6 +86,10 @@ impl ResponseSink for TracedSink {
         self.sink.is_wanted()
     }
 
+    fn takes_files(&self) -> bool {
+        self.sink.takes_files()
+    }
+
     fn can_resend(&self) -> bool {
         self.sink.can_resend()
     }

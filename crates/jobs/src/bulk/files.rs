@@ -4,10 +4,14 @@ use bytes::Bytes;
 
 use crate::sql::{Row, Tx, params};
 pub(super) use crate::tables::FILE_ROW_BYTES as ROW_BYTES;
+use crate::tables::bodies;
+pub(super) use crate::tables::bodies::discard;
 use crate::tables::kept::BEFORE_JOBS;
 use crate::{Result, Store, counters};
 
 pub(super) const CHUNK_BYTES: usize = 1 << 20;
+/// The purpose of a large request or result until its job has it.
+pub(super) const NEW_BODY: &str = "body";
 const SELECT: &str =
     "SELECT id, name, purpose, bytes, created, expires FROM mosec_files WHERE is_visible = 1";
 
@@ -105,7 +109,12 @@ pub(super) async fn find(tx: &mut Tx, id: &str, owner: &str) -> Result<Option<Fi
 
 /// Creates a hidden file, and returns its ID.
 pub(super) async fn create(tx: &mut Tx, owner: &str, purpose: &str, expires: i64) -> Result<String> {
-    let (id, now) = (ordered_id("file-", tx.now()), tx.now());
+    let prefix = if purpose == NEW_BODY {
+        bodies::PREFIX
+    } else {
+        "file-"
+    };
+    let (id, now) = (ordered_id(prefix, tx.now()), tx.now());
     let sql = "INSERT INTO mosec_files (id, owner, purpose, created, expires) VALUES ($1, $2, $3, $4, $5)";
     tx.query(sql, params![&id, owner, purpose, now, expires]).await?;
     counters::add_bytes(tx, owner, ROW_BYTES);
@@ -140,20 +149,6 @@ pub(super) async fn append(tx: &mut Tx, id: &str, data: Bytes, expires: i64) -> 
 pub(super) async fn publish(tx: &mut Tx, id: &str, name: &str, expires: i64) -> Result<()> {
     let sql = "UPDATE mosec_files SET is_visible = 1, name = $2, expires = $3 WHERE id = $1 AND expires > 0";
     tx.query(sql, params![id, name, expires]).await.map(drop)
-}
-
-/// Hides a file and frees its quota. The cleanup removes its rows.
-pub(super) async fn discard(tx: &mut Tx, id: &str) -> Result<()> {
-    let sql = "SELECT owner, bytes FROM mosec_files WHERE id = $1 AND expires > 0";
-    if let Some(row) = tx.query(sql, params![id]).await?.pop() {
-        counters::add_bytes(tx, &row.text(0), -row.int(1) - ROW_BYTES);
-        tx.query(
-            "UPDATE mosec_files SET is_visible = 0, bytes = 0, expires = 0 WHERE id = $1",
-            params![id],
-        )
-        .await?;
-    }
-    Ok(())
 }
 
 fn by_id() -> String {

@@ -9,6 +9,7 @@
 //! So any gateway may take any step, and may die between two of them.
 
 mod batches;
+mod body;
 mod cleanup;
 mod exceptions;
 mod files;

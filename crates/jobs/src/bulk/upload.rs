@@ -5,17 +5,48 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::files::{self, CHUNK_BYTES, File};
-use crate::sql::Tx;
+use crate::sql::{Tx, params};
+use crate::tables::space::Space;
 use crate::{Result, Store};
 
 /// Time without a new chunk after which the gateway of an upload counts as dead.
 const ABANDONED_MS: i64 = 30 * 60_000;
+/// The same for the body of a job, which does not wait for a client.
+const ABANDONED_BODY_MS: i64 = 60_000;
 
-/// A file that is not visible yet. Dropping it deletes the file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Content {
+    Lines,
+    Request,
+    /// Only the disk limits results.
+    Result,
+}
+
+impl Content {
+    fn purpose(self) -> &'static str {
+        if self == Self::Lines {
+            "batch"
+        } else {
+            files::NEW_BODY
+        }
+    }
+
+    fn expiry(self, tx: &Tx) -> i64 {
+        tx.now()
+            + if self == Self::Lines {
+                ABANDONED_MS
+            } else {
+                ABANDONED_BODY_MS
+            }
+    }
+}
+
+/// A file that is not visible yet. Dropping it deletes the file, unless a job has it.
 pub struct Upload {
     store: Store,
     owner: String,
-    id: String,
+    pub(super) id: String,
+    content: Content,
     buffer: Vec<u8>,
     is_finished: bool,
 }
@@ -23,14 +54,31 @@ pub struct Upload {
 impl Store {
     /// Starts an upload, if the quota has room for its expected size.
     pub async fn upload(&self, owner: &str, expected_bytes: u64) -> Result<Upload> {
+        self.begin_upload(owner, expected_bytes, Content::Lines).await
+    }
+
+    async fn check_disk(&self, tx: &mut Tx, bytes: u64) -> Result<()> {
+        let mut space = Space::measure(self.db(), tx, u64::MAX, bytes).await?;
+        space.refusal(tx, "", bytes).await?.map_or(Ok(()), Err)
+    }
+
+    pub(super) async fn begin_upload(
+        &self,
+        owner: &str,
+        expected_bytes: u64,
+        content: Content,
+    ) -> Result<Upload> {
         let mut tx = self.db().write().await?;
-        self.check_quota(&mut tx, owner, expected_bytes, false).await?;
-        let expires = tx.now() + ABANDONED_MS;
-        let id = files::create(&mut tx, owner, "batch", expires).await?;
+        if content != Content::Result {
+            self.check_quota(&mut tx, owner, expected_bytes, false).await?;
+        }
+        let expires = content.expiry(&tx);
+        let id = files::create(&mut tx, owner, content.purpose(), expires).await?;
         let upload = Upload {
             store: self.clone(),
             owner: owner.into(),
             id,
+            content,
             buffer: Vec::new(),
             is_finished: false,
         };
@@ -65,13 +113,18 @@ impl Upload {
     }
 
     /// Begins a transaction that stores the buffer.
-    async fn append(&mut self) -> Result<Tx> {
+    pub(super) async fn append(&mut self) -> Result<Tx> {
         let data = Bytes::from(std::mem::take(&mut self.buffer));
         let mut tx = self.store.db().write_large(std::slice::from_ref(&data)).await?;
-        self.store
-            .check_quota(&mut tx, &self.owner, data.len() as u64, true)
-            .await?;
-        let expires = tx.now() + ABANDONED_MS;
+        match self.content {
+            Content::Result => self.store.check_disk(&mut tx, data.len() as u64).await?,
+            _ => {
+                self.store
+                    .check_quota(&mut tx, &self.owner, data.len() as u64, true)
+                    .await?
+            }
+        }
+        let expires = self.content.expiry(&tx);
         files::append(&mut tx, &self.id, data, expires).await?;
         Ok(tx)
     }
@@ -83,10 +136,14 @@ impl Drop for Upload {
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             let (store, id) = (self.store.clone(), std::mem::take(&mut self.id));
+            let unused = params![&id, self.content.purpose()];
             // If this fails, the file expires.
             runtime.spawn(async move {
                 let mut tx = store.db().write().await?;
-                files::discard(&mut tx, &id).await?;
+                let sql = "SELECT id FROM mosec_files WHERE id = $1 AND purpose = $2";
+                if !tx.query(sql, unused).await?.is_empty() {
+                    files::discard(&mut tx, &id).await?;
+                }
                 tx.commit().await
             });
         }

@@ -7,6 +7,7 @@ use super::selection::{Selection, parse_queue};
 use crate::counters::{self, Counter};
 use crate::hold::FULL_PROGRESS;
 use crate::sql::{Db, Row, Tx, Value, first_int, millis, params};
+use crate::tables::bodies::{self, BYTES_OF_JOB};
 use crate::tables::end::{self, Entry};
 use crate::tables::find::SHOWN_STATUS;
 use crate::tables::{PAGE_BYTES, PAGE_ROWS, kept};
@@ -107,7 +108,7 @@ fn select(condition: &str) -> String {
         "SELECT seq, id, route, {SHOWN_STATUS}, attempt, progress, created, started, finished, expires,
             (SELECT size {message}), (SELECT bytes FROM mosec_files WHERE id = job.id), (SELECT code {message}),
             CASE status WHEN 'failed' THEN (SELECT substr(body, 1, 4096) {message}) END,
-            CASE status WHEN 'failed' THEN (SELECT substr(head, 1, 1024) {message}) END
+            CASE status WHEN 'failed' THEN (SELECT substr(head, 1, 1024) {message}) END, {BYTES_OF_JOB}
         FROM mosec_jobs AS job WHERE {condition}"
     )
 }
@@ -123,7 +124,7 @@ fn read(row: &Row) -> Item {
         state: Some(state),
         pipelines: Vec::from_iter(pipeline),
         route,
-        bytes: row.count(10) + row.count(11),
+        bytes: row.count(10) + row.count(11) + row.count(15),
         attempt: Some(row.count(4)),
         progress: row
             .opt_int(5)
@@ -171,16 +172,24 @@ async fn change(tx: &mut Tx, selection: &Selection<'_>, answer: &mut Answer) -> 
 
 /// Returns failed jobs to their former places in the queue, and counts those for which that is possible.
 async fn retry(tx: &mut Tx, jobs: &[Entry]) -> Result<usize> {
-    let ids = Vec::from_iter(jobs.iter().map(|job| Value::from(&job.id)));
+    let mut ids = Vec::new();
+    for job in jobs {
+        if bodies::can_retry(tx, &job.files).await? {
+            ids.push(Value::from(&job.id));
+        }
+    }
     let ids = kept::restore(tx, &ids).await?;
     let sql =
         "UPDATE mosec_jobs SET status = 'queued', attempt = 0, token = NULL, progress = NULL, started = NULL,
-        finished = NULL, expires = $1 WHERE batch IS NULL AND id IN {list} RETURNING route";
+        finished = NULL, expires = $1 WHERE batch IS NULL AND id IN {list} RETURNING route, seq, custom_id";
     for row in tx
         .query_list(sql, params![tx.now() + millis(EXPIRY)], &ids)
         .await?
     {
         counters::add(tx, Counter::Unfinished, &row.text(0), 1);
+        if let Some(files) = row.opt_text(2) {
+            bodies::retry(tx, row.int(1), &files).await?;
+        }
     }
     // A job has at most one notification, and this one is outdated.
     tx.query_list("DELETE FROM mosec_webhooks WHERE job IN {list}", params![], &ids)

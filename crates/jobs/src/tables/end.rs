@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use super::{kept, space};
+use super::{bodies, kept, space};
 use crate::counters::{self, Counter};
 use crate::error::Result;
 use crate::hold::{Fence, Hold};
@@ -11,7 +11,8 @@ use crate::sql::{Row, Tx, Value, params};
 
 const SELECT: &str =
     "SELECT seq, token, id, route, owner, status, attempt, max_attempts, progress, created, expires,
-    webhook, batch, (SELECT size FROM mosec_messages WHERE seq = mosec_jobs.seq) FROM mosec_jobs WHERE";
+    webhook, batch, (SELECT size FROM mosec_messages WHERE seq = mosec_jobs.seq),
+    CASE lane WHEN 0 THEN custom_id END FROM mosec_jobs WHERE";
 
 /// A job without its message.
 #[derive(Clone)]
@@ -29,6 +30,8 @@ pub(crate) struct Entry {
     pub(crate) webhook: Option<String>,
     pub(crate) batch: Option<String>,
     pub(crate) size: u64,
+    /// The IDs of its [`bodies`]. Usually empty.
+    pub(crate) files: String,
 }
 
 impl Entry {
@@ -50,6 +53,7 @@ impl Entry {
             webhook: row.opt_text(11),
             batch: row.opt_text(12),
             size: row.count(13),
+            files: row.text(14),
         }
     }
 }
@@ -99,6 +103,9 @@ pub(crate) async fn release(tx: &mut Tx, attempts: &[&(Hold, Release)]) -> Resul
             .filter(|job| job.status == Status::Running)
         {
             match release {
+                Release::Finish(response) if bodies::is_lost(tx, &response.message).await? => {
+                    returned.push((job, Retry::Stopped))
+                }
                 Release::Finish(response) => ended.push((job, Outcome::Response(response.clone()))),
                 Release::Requeue(retry) => returned.push((job, *retry)),
             }
@@ -171,6 +178,22 @@ async fn store_outcomes(tx: &mut Tx, ended: &[(Entry, Outcome)], change: &str) -
         );
         tx.query_list(&sql, params![status, tx.now()], &list).await?;
     }
+    for (job, outcome) in ended {
+        let result = match outcome {
+            Outcome::Response(response) => response.message.file_id(),
+            _ => None,
+        };
+        if result.is_some() || !job.files.is_empty() {
+            bodies::end(
+                tx,
+                job.fence.seq,
+                &job.files,
+                outcome.status(),
+                result.unwrap_or_default(),
+            )
+            .await?;
+        }
+    }
     let failed = ended
         .iter()
         .filter(|(job, outcome)| job.batch.is_none() && outcome.status() == Status::Failed);
@@ -196,6 +219,9 @@ async fn store_outcomes(tx: &mut Tx, ended: &[(Entry, Outcome)], change: &str) -
 pub(crate) async fn delete(tx: &mut Tx, jobs: &[Entry]) -> Result<()> {
     for job in jobs {
         counters::add_bytes(tx, &job.owner, -(job.size as i64));
+        for id in job.files.split_whitespace() {
+            bodies::discard(tx, id).await?;
+        }
     }
     let failed = jobs
         .iter()

@@ -2,7 +2,7 @@
 
 use crate::error::Result;
 use crate::hold::FULL_PROGRESS;
-use crate::job::{Backlog, Job, Outcome, Status, time_between};
+use crate::job::{Backlog, FILE_CODE, Job, Outcome, Status, time_between};
 use crate::sql::{Db, Row, params};
 
 /// Selects the single job with the ID `$1`, if the owner `$2` may see it.
@@ -49,7 +49,7 @@ pub(super) fn read_job(row: &Row) -> Job {
         position: row.opt_int(3).map(i64::unsigned_abs),
         progress: row.opt_int(4).map(|progress| progress as f64 / FULL_PROGRESS),
         attempt: row.count(5) as u32,
-        code: row.opt_int(6).and_then(|code| code.try_into().ok()),
+        code: row.opt_int(6).and_then(|code| (code % FILE_CODE).try_into().ok()),
         created: row.int(7),
         started: row.opt_int(8),
         finished: row.opt_int(9),

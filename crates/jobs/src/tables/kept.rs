@@ -4,14 +4,13 @@
 //! the job, the file expires like any other.
 
 use super::FILE_ROW_BYTES;
+use super::bodies::{self, MARGIN_MS};
 use crate::counters;
 use crate::error::Result;
 use crate::sql::{Tx, Value, params};
 
 /// Sorts after the IDs of files and batches, and before those of jobs.
 pub(crate) const BEFORE_JOBS: &str = "j";
-/// Time by which a request outlasts its job, because jobs are deleted in pages, and files one by one.
-const MARGIN_MS: i64 = 600_000;
 
 /// Copies the requests of single jobs that have just failed, before their responses replace them.
 pub(super) async fn keep(tx: &mut Tx, seqs: &[Value]) -> Result<()> {
@@ -62,6 +61,13 @@ pub(super) async fn discard(tx: &mut Tx, ids: &[Value]) -> Result<()> {
 }
 
 pub(super) async fn delete(tx: &mut Tx, ids: &[Value]) -> Result<()> {
+    for id in ids {
+        if let Value::Text(Some(id)) = id
+            && id.starts_with(bodies::PREFIX)
+        {
+            bodies::discard(tx, id).await?;
+        }
+    }
     let mut deleted = Vec::new();
     // Those without an expiry are already discarded.
     let sql = "DELETE FROM mosec_files WHERE id IN {list} AND expires <> 0 RETURNING owner, bytes, id";
@@ -82,7 +88,9 @@ pub(super) async fn find_spare(tx: &mut Tx, owner: &str, bytes: u64) -> Result<O
     );
     let (mut ids, mut freed) = (Vec::new(), 0);
     let most = bytes.div_ceil(FILE_ROW_BYTES as u64);
-    for row in tx.query(&sql, params![owner, BEFORE_JOBS, most]).await? {
+    let mut rows = bodies::spare(tx, owner).await?;
+    rows.extend(tx.query(&sql, params![owner, BEFORE_JOBS, most]).await?);
+    for row in rows {
         ids.push(Value::from(row.text(0)));
         freed += row.count(1) + FILE_ROW_BYTES as u64;
         if freed >= bytes {

@@ -1,5 +1,6 @@
 //! The statements for each step in the life of a job. The cost of none of them grows with the backlog.
 
+pub(crate) mod bodies;
 pub(crate) mod claim;
 pub(crate) mod end;
 pub(crate) mod find;

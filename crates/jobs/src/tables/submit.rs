@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 
-use super::find;
 use super::space::Space;
+use super::{bodies, find};
 use crate::counters::{self, Counter};
 use crate::error::{Error, Result};
 use crate::job::{Job, Message, NewJob, Status, Submitted, hash, new_id};
@@ -12,7 +12,7 @@ use crate::sql::{Tx, Value, first_int, millis, params};
 /// A job with its ID, which stays the same if a commit has to be repeated.
 pub(crate) struct Submission {
     id: String,
-    key: Option<String>,
+    pub(crate) key: Option<String>,
     pub(crate) job: NewJob,
 }
 
@@ -46,7 +46,7 @@ pub(crate) async fn submit(
 ) -> Result<Vec<Result<Submitted>>> {
     let mut known = find_known(tx, submissions, is_repeated).await?;
     let mut rows = NewRows::new(tx).await?;
-    let (mut lengths, mut answers) = (HashMap::new(), Vec::new());
+    let (mut lengths, mut answers, mut files) = (HashMap::new(), Vec::new(), Vec::new());
     for submission in submissions {
         let Submission { id, key, job } = submission;
         let name = key.as_ref().unwrap_or(id);
@@ -60,17 +60,25 @@ pub(crate) async fn submit(
                 .ok_or(Error::KeyReused)
         } else if let Some(refusal) = space.refusal(tx, &job.owner, job.request.size()).await? {
             Err(refusal)
+        } else if bodies::is_lost(tx, &job.request).await? {
+            Err(Error::unavailable(
+                "the upload of the request has paused for too long",
+            ))
         } else {
             let job = add(tx, &mut rows, &mut lengths, submission).await?;
+            files.extend(submission.job.request.file_id().map(|id| (id, rows.last_seq)));
             known.insert(name.clone(), (job.clone(), submission.content()));
             Ok(Submitted { job, is_new: true })
         });
     }
     rows.insert(
         tx,
-        "id, lane, ticket, keep, idempotency_key, content_hash, webhook",
+        "id, lane, ticket, keep, idempotency_key, content_hash, webhook, custom_id",
     )
     .await?;
+    for (id, seq) in files {
+        bodies::attach(tx, id, seq, "job").await?;
+    }
     Ok(answers)
 }
 
@@ -118,7 +126,8 @@ async fn add(
         job.keep,
         key.as_ref(),
         submission.content(),
-        job.webhook.as_ref()
+        job.webhook.as_ref(),
+        job.request.file_id()
     ];
     rows.push(tx, job, job.request.clone(), more);
     Ok(Job {

@@ -120,6 +120,10 @@ impl Extent {
 impl Drop for Extent {
     fn drop(&mut self) {
         let mut state = self.arena.state.lock();
+        if state.large.contains(self.segment) {
+            drop(state);
+            return self.arena.free_large(self.segment, &self.memory);
+        }
         state.segments[self.segment].1.free(self.offset, self.order);
         state.stats.used_bytes -= block_bytes(self.order);
     }
@@ -163,6 +167,16 @@ impl Slice {
         Self {
             len: len.min(self.len),
             ..self.clone()
+        }
+    }
+
+    /// Returns the payload without its first `len` bytes.
+    pub fn skip(&self, len: usize) -> Self {
+        let len = len.min(self.len);
+        Self {
+            extent: self.extent.clone(),
+            offset: self.offset + len,
+            len: self.len - len,
         }
     }
 

@@ -12,6 +12,7 @@
 
 mod buddy;
 mod extent;
+mod large;
 
 use std::sync::Arc;
 use std::thread;
@@ -94,6 +95,7 @@ struct State {
     waiting: Vec<Arc<Doorbell>>,
     /// Earliest time for a new segment. `None` if all attempts have succeeded.
     next_growth: Option<Instant>,
+    large: large::Blocks,
 }
 
 impl Arena {
@@ -156,6 +158,11 @@ impl Arena {
     }
 
     fn alloc_locked(&self, state: &mut State, bytes: usize) -> Result<Extent, ArenaFull> {
+        if bytes > large::THRESHOLD_BYTES
+            && let Some(block) = state.alloc_large(bytes, state.large.max_bytes)
+        {
+            return Ok(Extent::new(&self.0, state, block));
+        }
         let order = order_of(bytes);
         let found = order.and_then(|order| state.alloc(order));
         if found.is_none() {
@@ -212,7 +219,8 @@ impl Inner {
         if state.next_growth.is_some_and(|at| Instant::now() < at) {
             return;
         }
-        let doubled = state.segments.last().map_or(0, |(segment, _)| 2 * segment.len());
+        let last = (0..state.segments.len()).rfind(|&index| !state.large.contains(index));
+        let doubled = last.map_or(0, |index| 2 * state.segments[index].0.len());
         let Some(largest) = available.checked_ilog2().map(|log| 1 << log) else {
             return;
         };

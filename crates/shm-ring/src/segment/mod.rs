@@ -121,13 +121,26 @@ impl Segment {
     }
 
     fn create_memfd(bytes: usize) -> Result<Self, SegmentError> {
+        let segment = Self::create_sparse(bytes)?;
+        allocate(&segment.fd, bytes)?;
+        Ok(segment)
+    }
+
+    /// Returns the memory of a segment that no process uses to the system. This takes about 0.1 s for each GiB.
+    pub(crate) fn clear(&self) -> io::Result<()> {
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        Ok(rustix::fs::fallocate(&self.fd, flags, 0, self.bytes as u64)?)
+    }
+
+    /// Creates a segment whose pages need memory only when they are used.
+    pub(crate) fn create_sparse(bytes: usize) -> Result<Self, SegmentError> {
         let create = |errno: Errno| SegmentError::Create {
             bytes,
             source: errno.into(),
         };
         let fd = rustix::fs::memfd_create("mosec", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)
             .map_err(create)?;
-        allocate(&fd, bytes)?;
+        rustix::fs::ftruncate(&fd, bytes as u64).map_err(create)?;
         // With these seals, no worker can truncate the file, which would cause a SIGBUS in the agent.
         rustix::fs::fcntl_add_seals(&fd, SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)
             .map_err(create)?;

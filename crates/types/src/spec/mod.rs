@@ -71,9 +71,11 @@ pub const DEFAULT_ROUTE: &str = "/inference";
 /// Default of [`PipelineSpec::drain_timeout`].
 pub const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Maximum size of a payload that processes send to each other, and so the limit for
-/// [`PipelineSpec::max_request_bytes`] on a cluster. It bounds the memory that one connection can use.
+/// Maximum size of a payload in a frame or a call. It bounds the memory that one connection can use.
 pub const MAX_LINK_REQUEST_BYTES: u64 = 64 * 1024 * 1024;
+
+/// Limit for [`PipelineSpec::max_request_bytes`] on a cluster. Twice as much would not fit into a block of shared memory.
+pub const MAX_CLUSTER_REQUEST_BYTES: u64 = 1 << 30;
 
 /// Specification of one revision of a pipeline.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -337,13 +339,18 @@ impl PipelineSpec {
         }
     }
 
+    /// Returns whether requests and results may be too large for a frame (ADR 87).
+    pub fn has_large_payloads(&self) -> bool {
+        self.max_request_bytes > MAX_LINK_REQUEST_BYTES
+    }
+
     fn collect_cluster_problems(&self, problems: &mut Problems) {
         self.collect_problems(problems);
         self.validate_installer_secrets(problems);
         let bytes = self.max_request_bytes;
-        problems.check(bytes <= MAX_LINK_REQUEST_BYTES, "max_request_bytes", || {
-            let limit = MAX_LINK_REQUEST_BYTES >> 20;
-            format!("expected at most {limit} MiB, the limit for requests in a cluster, found {bytes} bytes")
+        problems.check(bytes <= MAX_CLUSTER_REQUEST_BYTES, "max_request_bytes", || {
+            let limit = MAX_CLUSTER_REQUEST_BYTES >> 30;
+            format!("expected at most {limit} GiB, the limit for requests in a cluster, found {bytes} bytes")
         });
     }
 }
@@ -495,7 +502,7 @@ mod tests {
     fn all_problems_can_be_listed() {
         let mut spec = spec();
         spec.capacity = 0;
-        spec.max_request_bytes = MAX_LINK_REQUEST_BYTES + 1;
+        spec.max_request_bytes = MAX_CLUSTER_REQUEST_BYTES + 1;
         spec.stages[0].replicas = 0;
         spec.stages[1].name = "A_1".into();
         spec.stages[1].timeout = Duration::ZERO;
@@ -518,11 +525,14 @@ mod tests {
             max_request_bytes: bytes,
             ..spec()
         };
-        assert_eq!(with_limit(MAX_LINK_REQUEST_BYTES).validate_for_cluster(), Ok(()));
-        let too_large = with_limit(MAX_LINK_REQUEST_BYTES + 1);
+        assert_eq!(
+            with_limit(MAX_CLUSTER_REQUEST_BYTES).validate_for_cluster(),
+            Ok(())
+        );
+        let too_large = with_limit(MAX_CLUSTER_REQUEST_BYTES + 1);
         assert_eq!(too_large.validate(), Ok(()), "the limit only applies to clusters");
         let error = too_large.validate_for_cluster().unwrap_err().to_string();
-        let expected = "max_request_bytes: expected at most 64 MiB, the limit for requests in a cluster, found 67108865 bytes";
+        let expected = "max_request_bytes: expected at most 1 GiB, the limit for requests in a cluster, found 1073741825 bytes";
         assert_eq!(error, expected);
         let invalid = PipelineSpec {
             capacity: 0,

@@ -9,6 +9,7 @@ pub mod transport;
 use std::future::Future;
 use std::num::NonZeroU32;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -82,6 +83,16 @@ pub enum Payload {
     Bytes(Bytes),
     /// The result of a previous stage, where its worker wrote it, or a large payload that arrived over a link.
     Slice(Slice),
+    /// A large body outside of memory. It exists only in gateways of clusters, and is never part of a frame (ADR 87).
+    File(Arc<dyn PayloadFile>),
+}
+
+/// The source of a [`Payload::File`].
+pub trait PayloadFile: std::fmt::Debug + Send + Sync {
+    fn size(&self) -> usize;
+
+    /// Returns at least one byte. `offset` is 0 or the end of an earlier piece, and less than the size.
+    fn read(self: Arc<Self>, offset: usize) -> BoxFuture<'static, std::io::Result<Bytes>>;
 }
 
 impl Payload {
@@ -89,6 +100,7 @@ impl Payload {
         match self {
             Self::Bytes(bytes) => bytes.len(),
             Self::Slice(slice) => slice.len(),
+            Self::File(file) => file.size(),
         }
     }
 
@@ -96,11 +108,12 @@ impl Payload {
         self.len() == 0
     }
 
-    /// Returns the bytes. Copies them if they are in shared memory.
+    /// Returns the bytes. Copies them if they are in shared memory. A file has none in memory.
     pub fn to_bytes(&self) -> Bytes {
         match self {
             Self::Bytes(bytes) => bytes.clone(),
             Self::Slice(slice) => slice.to_bytes(),
+            Self::File(_) => Bytes::new(),
         }
     }
 }

@@ -63,7 +63,7 @@ pub(super) async fn run(
         // A job that was cancelled since its claim must not start, and a result counts more than the end of a drain.
         biased;
         () = claim.hold.revoked() => End::Revoked,
-        end = as_attempt(repeat.is_some(), send_until_end(shared, claim, &context, repeat)) => end,
+        end = as_attempt(repeat.is_some(), send_until_end(shared, store, claim, &context, repeat)) => end,
         () = abort.cancelled() => End::Requeued(Retry::Stopped),
         never = copy_progress(&context, store, claim) => match never {},
     };
@@ -75,6 +75,7 @@ pub(super) async fn run(
 
 async fn send_until_end(
     shared: &Arc<Shared>,
+    store: &Store,
     claim: &Claim,
     context: &Arc<JobContext>,
     repeat: Option<Repeat>,
@@ -83,7 +84,7 @@ async fn send_until_end(
     let attempt = repeat.map_or(claim.attempt, |_| claim.max_attempts);
     let mut pauses = 0;
     loop {
-        let (Reply { response, failure }, route) = send(shared, claim, context.clone(), repeat).await;
+        let (Reply { response, failure }, route) = send(shared, store, claim, context.clone(), repeat).await;
         if failure == Some(Failure::Key(Rejection::Unknown)) && claim.waited < KEY_DELAY {
             return End::Requeued(Retry::NotStarted);
         }

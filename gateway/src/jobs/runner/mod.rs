@@ -7,6 +7,7 @@
 mod attempt;
 mod blame;
 mod capacity;
+mod collect;
 mod lane;
 mod pace;
 mod retry;

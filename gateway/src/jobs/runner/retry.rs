@@ -45,6 +45,7 @@ pub(super) fn decide(failure: Failure, pauses: u32, attempt: u32, max_attempts: 
         ErrorCode::QueueFull
         | ErrorCode::BodyMemory
         | ErrorCode::ArenaFull
+        | ErrorCode::DiskFull
         | ErrorCode::ReplicaLost
         | ErrorCode::WorkerCrashed => next_attempt,
         _ => Decision::Fail,
@@ -62,7 +63,7 @@ pub(super) fn fault<'a>(
         Some(Failure::SharedStep) => return Some(Fault::Spreading),
         // The job has already waited for the end of the overload.
         Some(Failure::Error {
-            code: ErrorCode::QueueFull | ErrorCode::BodyMemory,
+            code: ErrorCode::QueueFull | ErrorCode::BodyMemory | ErrorCode::DiskFull,
             ..
         }) => return None,
         Some(Failure::Error { .. }) if status == 408 => true,

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use hyper::Version;
 use hyper::body::Body as _;
 use hyper::header::EXPECT;
+use mosec_dispatch::Payload;
 use mosec_types::{ErrorCode, RequestId};
 use tokio::time::Instant;
 
@@ -15,7 +16,7 @@ use super::{affinity, head, repeat, sticky};
 use crate::http::request_body::RequestBody;
 use crate::request::enqueue::ReceivedRequest;
 use crate::request::inbound::Inbound;
-use crate::request::receive::{max_bytes, receive_body};
+use crate::request::receive::{max_bytes, read_early, receive_body};
 use crate::request::response_id;
 use crate::routing::route::Route;
 use crate::shared::Shared;
@@ -44,6 +45,9 @@ pub(super) async fn prepare(
     started: Instant,
     request: &mut Inbound,
 ) -> Result<(Prepared, ReceivedRequest), ErrorCode> {
+    if matches!(request.body, RequestBody::File(_)) && route.is_engine() {
+        Box::pin(read_early(shared, request, usize::MAX)).await?;
+    }
     let is_stored = route.is_engine() && response_id::is_api_path(request.head.uri.path());
     let may_have_owner =
         is_stored || (route.is_engine() && (route.has_rollout || route.sessions().is_some()));
@@ -57,14 +61,14 @@ pub(super) async fn prepare(
     let (body, payload) = if route.is_engine() {
         head::check_headers(&request.head.headers)?;
         shared.admission.enter(&mut request.permits)?;
-        (std::mem::take(&mut request.body), Bytes::new())
+        (std::mem::take(&mut request.body), Payload::Bytes(Bytes::new()))
     } else {
         let payload = receive_body(shared, route, request).await;
         let payload = payload.inspect_err(|&code| route.metrics.count_rejection(code))?;
         (RequestBody::default(), payload)
     };
     if route.last_stage != route.first_stage.stage {
-        head::copy_stream_field(&payload, &mut request.head.headers);
+        head::copy_stream_field(&payload.to_bytes(), &mut request.head.headers);
     }
     let own_timeout = route.own_timeout().filter(|_| request.origin.job.is_none());
     let (headers, activity) = (

@@ -59,6 +59,7 @@ impl ClientBody {
     ) -> Self {
         let (incoming, read) = match body {
             RequestBody::Arriving(incoming) => (Some(incoming), None),
+            RequestBody::File(_) => unreachable!("`prepare` has read the file"),
             RequestBody::Read(body) => (None, Some(body).filter(|body| !body.is_empty())),
         };
         Self(Arc::new(Mutex::new(ClientBodyState {

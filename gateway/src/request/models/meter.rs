@@ -67,6 +67,7 @@ impl TokenMeter {
         let response = response.map(|body| match body {
             ResponseBody::Full(_) | ResponseBody::Logged(_) => body,
             ResponseBody::Events(stream) => ResponseBody::Events(Box::pin(stream.inspect_frame(scan))),
+            ResponseBody::File(stream) => ResponseBody::File(Box::pin(stream.inspect_frame(scan))),
             ResponseBody::Engine(stream) => ResponseBody::Engine(Box::pin(stream.inspect_frame(scan))),
         });
         match self.remover {

@@ -113,7 +113,7 @@ pub(super) const GATEWAY_ERRORS: [(&str, u16, ClientRetry, &str, &str); 17] = [
         "result_too_large",
         500,
         No,
-        "the response of the job has more than 64 MiB",
+        "the response of the job has more than 64 MiB, or more than 1 GiB if max_request_size is above 64 MiB",
         "store the result elsewhere, and return its URL",
     ),
     (

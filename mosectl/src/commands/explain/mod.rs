@@ -175,6 +175,7 @@ fn meaning(code: ErrorCode) -> &'static str {
         ErrorCode::Internal => "a bug in this system",
         ErrorCode::UnknownStage => "the node does not know the revision yet, or has already removed it",
         ErrorCode::ArenaFull => "the node's shared memory has no space for a payload",
+        ErrorCode::DiskFull => "the gateway cannot write a large request or result to its disk",
         ErrorCode::BodyMemory => "the gateway has reached its limit for request bodies",
         ErrorCode::UploadLimit => {
             "the address of the client has too many requests whose body is still arriving"
@@ -216,9 +217,10 @@ fn fix(code: ErrorCode) -> &'static str {
         ErrorCode::MethodNotAllowed => {
             "use a method from the header allow, or add it to `methods` of the route"
         }
-        ErrorCode::BodyTooLarge => "increase max_request_size, up to 64 MiB on a cluster",
+        ErrorCode::BodyTooLarge => "increase max_request_size, up to 1 GiB on a cluster",
         ErrorCode::Internal => "report it with the logs of the gateway and the agent",
         ErrorCode::ArenaFull => "increase the agent's --arena-mib",
+        ErrorCode::DiskFull => "give the gateway a --data-dir with more free space",
         ErrorCode::BodyMemory => "send fewer large requests at the same time, or add gateways",
         ErrorCode::UploadLimit => {
             "raise --max-client-uploads, or add the address to --trusted-proxies if it is a proxy"

@@ -624,9 +624,9 @@ fn each_mistake_is_reported_with_its_position() {
             "p.yaml:5:19: max_request_size: expected at least 1",
         ),
         (
-            "max_request_size: 65MiB\n",
-            "p.yaml:5:19: max_request_size: expected at most 64 MiB, the limit for requests in a cluster, found \
-             68157440 bytes",
+            "max_request_size: 1025MiB\n",
+            "p.yaml:5:19: max_request_size: expected at most 1 GiB, the limit for requests in a cluster, found \
+             1074790400 bytes",
         ),
         (
             "routes:\n  - stages: [only]\n",

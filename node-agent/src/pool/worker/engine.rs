@@ -15,7 +15,7 @@ use hyper::client::conn::http1;
 use hyper::header::{ACCEPT, HOST};
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
-use mosec_dispatch::{Payload, Tunnel};
+use mosec_dispatch::{Payload, Tunnel, large};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
@@ -97,8 +97,13 @@ impl Engine {
         };
         if let Some(Input { flags, payload }) = input {
             let (flags, length) = (flags.to_le_bytes(), (payload.len() as u64).to_le_bytes());
-            let mut data = Buf::chain(&flags[..], &length[..]).chain(payload.to_bytes());
-            stream.write_all_buf(&mut data).await?;
+            let mut head = Buf::chain(&flags[..], &length[..]);
+            if payload.len() > large::THRESHOLD_BYTES {
+                stream.write_all_buf(&mut head).await?;
+                Box::pin(large::Pieces::new(payload).write_to(&mut stream)).await?;
+            } else {
+                stream.write_all_buf(&mut head.chain(payload.to_bytes())).await?;
+            }
         }
         let (on_drop, closed) = oneshot::channel();
         let connection = EngineConnection {

@@ -260,6 +260,7 @@ impl Worker {
                     payload: match &request.payload {
                         Payload::Bytes(bytes) => ItemPayload::Bytes(bytes),
                         Payload::Slice(slice) => ItemPayload::Slice(slice),
+                        Payload::File(_) => unreachable!("only gateways without pools have files"),
                     },
                 },
             )

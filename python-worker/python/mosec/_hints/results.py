@@ -16,7 +16,7 @@ _ADVICE = {
     "starlette.StreamingResponse": _STREAM,
     "sse_starlette.EventSourceResponse": _STREAM,
     "starlette.RedirectResponse": 'return `mosec.Response(status=307, headers={"location": url})`',
-    "starlette.FileResponse": _FILE,
+    "starlette.FileResponse": "return `mosec.FileResponse(path)`",
     "_io._IOBase": _FILE,
     "PIL.Image": f'call `image.save(buffer, "PNG")` {_PNG}',
     "matplotlib.Figure": f"call `figure.savefig(buffer)` {_PNG}",
@@ -43,4 +43,12 @@ def _warn_once() -> None:
     internal_logger().warning(
         "a tuple is sent as a JSON array with status 200: if its number is a status, return "
         "`mosec.Response(body, status)` (logged only once)"
+    )
+
+
+@functools.cache
+def warn_about_path() -> None:
+    """Warns once, because Cog and BentoML send the file of a returned path."""
+    internal_logger().warning(
+        "a path is sent as text: to send its file, return `mosec.FileResponse(path)` (logged only once)"
     )

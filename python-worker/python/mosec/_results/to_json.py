@@ -2,8 +2,10 @@
 
 import json
 import math
+import os
 from typing import Any
 
+from mosec._hints.results import warn_about_path
 from mosec._native import encode_json, indent_json
 from mosec._results import models, plain
 from mosec.log import internal_logger
@@ -17,6 +19,8 @@ _has_warned = False
 
 def encode_indented(value: Any) -> bytes:
     """Returns JSON with an indent of two, for a value that `encode_json` does not support."""
+    if isinstance(value, os.PathLike):
+        warn_about_path()
     try:
         if (encoded := models.encode_model(value, plain.simplify)) is not None:
             return indent_json(encoded)

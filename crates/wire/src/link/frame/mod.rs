@@ -282,7 +282,7 @@ fn encode_items(items: &[Item], buffer: &mut FrameBuffer) {
         buffer.put_payload(&item.headers);
         match &item.payload {
             Payload::Bytes(bytes) => buffer.put_payload(bytes),
-            Payload::Slice(slice) => buffer.put_payload(&slice.to_bytes()),
+            other => buffer.put_payload(&other.to_bytes()),
         }
     }
 }

@@ -211,6 +211,11 @@ impl FrameSender {
         }
     }
 
+    /// Opens a tunnel that the agent reads and writes itself.
+    pub async fn open_own_tunnel(&self, batch: u64, item: u32) -> io::Result<tunnel::TunnelStream> {
+        tunnel::open(self.quic.as_ref().ok_or(io::ErrorKind::Unsupported)?, batch, item).await
+    }
+
     /// Returns statistics of the transport. `None` for a connection in memory.
     pub fn stats(&self) -> Option<LinkStats> {
         let quinn::ConnectionStats {

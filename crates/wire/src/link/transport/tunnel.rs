@@ -1,7 +1,7 @@
 //! Streams of bytes over a link, which connect a gateway with an engine.
 //!
 //! The agent opens a tunnel when an engine can take a request. The tunnel starts with the number of the batch and the
-//! position of the request in it. Everything after that is the HTTP connection to the engine.
+//! position of the request in it. Everything after that is the HTTP connection to the engine, or a large payload (ADR 87).
 
 use std::io;
 use std::time::Duration;
@@ -20,7 +20,7 @@ const HEADER_TIMEOUT: Duration = MAX_PAUSE;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const BUFFER_BYTES: usize = 64 * 1024;
 
-/// The upstream's end of a tunnel. Dropping it closes the tunnel.
+/// One end of a tunnel. Dropping it closes the tunnel.
 pub type TunnelStream = Join<quinn::RecvStream, quinn::SendStream>;
 
 /// A tunnel that an agent has opened.
@@ -66,11 +66,7 @@ pub(super) async fn run(
     item: u32,
     engine: impl AsyncRead + AsyncWrite,
 ) -> io::Result<()> {
-    let (mut to_upstream, from_upstream) = quic.open_bi().await?;
-    let mut header = Vec::with_capacity(HEADER_BYTES);
-    header.extend(batch.to_le_bytes());
-    header.extend(item.to_le_bytes());
-    to_upstream.write_all(&header).await?;
+    let (from_upstream, mut to_upstream) = open(&quic, batch, item).await?.into_inner();
     let (from_engine, mut to_engine) = split(engine);
     let mut from_upstream = buffered(from_upstream);
     let requests = copy_buf(&mut from_upstream, &mut to_engine);
@@ -100,6 +96,15 @@ pub(super) async fn run(
         () = responses => {}
     }
     Ok(())
+}
+
+pub(super) async fn open(quic: &quinn::Connection, batch: u64, item: u32) -> io::Result<TunnelStream> {
+    let (mut writer, reader) = quic.open_bi().await?;
+    let mut header = Vec::with_capacity(HEADER_BYTES);
+    header.extend(batch.to_le_bytes());
+    header.extend(item.to_le_bytes());
+    writer.write_all(&header).await?;
+    Ok(join(reader, writer))
 }
 
 fn buffered<R: AsyncRead>(reader: R) -> BufReader<R> {

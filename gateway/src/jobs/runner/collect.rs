@@ -1,0 +1,108 @@
+//! Collects the response of a job: in memory, or in a file of the store if it is large.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use hyper::StatusCode;
+use mosec_dispatch::Payload;
+use mosec_dispatch::large::{MAX_BYTES, Spool};
+use mosec_jobs::{Claim, Error, Store};
+use mosec_types::ErrorCode;
+
+use crate::http::errors::{ErrorFormat, OversizeResult};
+use crate::http::reply::{Failure, Reply};
+use crate::http::response::HttpResponse;
+use crate::http::response_body::ResponseBody;
+use crate::jobs::{failure, large, message};
+use crate::routing::route::Route;
+use crate::shared::Shared;
+
+/// The limit for a result that cannot have a file.
+const MAX_ROW_BYTES: usize = 64 << 20;
+/// Pause before a result is copied again during an outage of the store.
+const STORE_PAUSE: Duration = Duration::from_secs(1);
+
+/// Returns a reply for [`message::encode_response`], or the final response if the gateway refuses the result.
+pub(super) async fn collect(
+    shared: &Shared,
+    store: &Store,
+    claim: &Claim,
+    route: &Route,
+    mut reply: Reply,
+    format: ErrorFormat,
+) -> Result<Reply, HttpResponse> {
+    let response = &mut reply.response;
+    let has_files = route.pipeline.has_large_payloads() && claim.batch.is_none();
+    let limit = if has_files { MAX_BYTES } else { MAX_ROW_BYTES };
+    let body = match response.extensions_mut().remove::<Payload>() {
+        Some(file) if has_files => file,
+        _ => {
+            let spool = Spool::new(shared.config.spool_dir.as_deref().filter(|_| has_files), 0);
+            match read(response.body_mut(), spool, limit).await {
+                Ok(body) => body,
+                Err(code) => return Ok(interrupted(code, format)),
+            }
+        }
+    };
+    if body.len() > limit || response.extensions().get::<OversizeResult>().is_some() {
+        let (limit, remedy) = match (has_files, &claim.batch) {
+            (true, _) => ("1 GiB", ""),
+            (_, Some(_)) => ("64 MiB", ""),
+            (_, None) => ("64 MiB", ", or set `max_request_size` above 64MiB"),
+        };
+        let text = format!(
+            "the result exceeds the limit of {limit} for jobs: store it elsewhere, and return its URL{remedy}"
+        );
+        return Err(failure::respond(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            "result_too_large",
+            text,
+            format,
+        ));
+    }
+    if !(has_files && large::needs_file(route, &body)) {
+        *response.body_mut() = body.to_bytes().into();
+        return Ok(reply);
+    }
+    *response.body_mut() = Bytes::new().into();
+    let head = message::encode_response_head(response.headers_mut());
+    loop {
+        let save = async { large::save(store.upload_result(&claim.owner).await?, &head, &body).await };
+        match Box::pin(save).await {
+            Ok(message) => {
+                response.extensions_mut().insert(message);
+                return Ok(reply);
+            }
+            Err(error @ Error::DiskFull { .. }) => return Err(failure::of_store(shared, &error, format)),
+            Err(error) => failure::log(shared, &error),
+        }
+        tokio::time::sleep(STORE_PAUSE).await;
+    }
+}
+
+/// Reads a body until it ends or exceeds `limit`.
+async fn read(body: &mut ResponseBody, mut spool: Spool, limit: usize) -> Result<Payload, ErrorCode> {
+    if let Some(bytes) = body.full_bytes() {
+        return Ok(Payload::Bytes(bytes.clone()));
+    }
+    while spool.size() <= limit
+        && let Some(frame) = body.frame().await
+    {
+        // The pieces are copied, because a broken stream reports its error only after they were dropped.
+        let data = frame
+            .map_err(|_| ErrorCode::ReplicaLost)?
+            .into_data()
+            .unwrap_or_default();
+        spool.write(&data).await?;
+    }
+    spool.finish().await
+}
+
+pub(super) fn interrupted(code: ErrorCode, format: ErrorFormat) -> Reply {
+    let cause = Failure::Error {
+        code,
+        may_have_run: false,
+    };
+    Reply::failed(failure::of_code(code, format), cause)
+}
