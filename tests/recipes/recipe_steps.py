@@ -36,7 +36,7 @@ def deploy(cluster: Cluster, heading: str, project: Path) -> None:
     [command] = _commands(RECIPES[heading]) or _commands(find_code(INTRODUCTION))
     cluster.mosectl(*command, cwd=project)
     [pipeline] = cluster.status()["pipelines"]
-    assert {stage["ready"] for stage in pipeline["revisions"][0]["stages"]} == {2}
+    assert {stage["ready"] for stage in pipeline["stages"]} == {2}
 
 
 def _commands(blocks: list[Code]) -> list[list[str]]:

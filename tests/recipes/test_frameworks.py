@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import sys
+import sysconfig
 import uuid
 from pathlib import Path
 
@@ -122,7 +123,8 @@ def test_mcp_accepts_a_public_name(cluster):
 
 
 def test_fastmcp_calls_a_typed_worker(cluster):
-    cluster.deploy(copy_app(cluster, "typed"), "--requirements=typed/requirements.txt")
+    with_pydantic = {"PYTHONPATH": sysconfig.get_path("purelib")}
+    cluster.deploy(copy_app(cluster, "typed"), "--requirements=typed/requirements.txt", env=with_pydantic)
     variables = {}
     exec(python_of("Offer workers as MCP tools").replace("http://127.0.0.1:8000", cluster.url), variables)
 
