@@ -49,11 +49,13 @@ def cluster(programs: Path) -> Iterator[Cluster]:
             cluster.start_gateway(number, "--job-store=jobs.db")
         cluster.wait_until_ready()
         yield cluster
+        # A regular stop would wait for the streams that Gradio's clients leave open.
+        for number in (1, 2):
+            cluster.kill(f"gateway-{number}")
 
 
 @pytest.fixture
-def page(cluster: Cluster) -> Iterator[Page]:
-    """Ends before the cluster, whose daemons would wait for the streams of the page."""
+def page() -> Iterator[Page]:
     if not IS_INSTALLED:
         pytest.skip(NOT_INSTALLED)
     with chromium() as driver:

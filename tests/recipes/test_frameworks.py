@@ -11,12 +11,15 @@ from pathlib import Path
 import bentoml
 import fastmcp
 import gradio_client
+import httpx2
 import mcp
 import pytest
 from kit import TIMEOUT, fetch, fetch_text
-from recipe_steps import copy_app, deploy, new_files, python_of, visit_both_replicas, write_silence
+from mcp.client.streamable_http import streamable_http_client
+from recipe_steps import copy_app, deploy, python_of, visit_both_replicas, write_silence
 
 JSON = {"content-type": "application/json", "accept": "application/json, text/event-stream"}
+HOST = {"host": "tools.example.com"}
 HELLO = {"protocolVersion": "2025-06-18", "capabilities": {}, "clientInfo": {"name": "test", "version": "1"}}
 
 
@@ -88,38 +91,28 @@ def test_gradio_keeps_the_state_of_browsers_and_clients(cluster, page):
 
 def send_mcp(url, method, params, headers):
     message = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
-    return fetch(f"{url}/mcp", json.dumps(message).encode(), JSON | headers)
+    return fetch(f"{url}/mcp", json.dumps(message).encode(), JSON | HOST | headers)
 
 
 def test_mcp_sessions_stay_with_their_replica(cluster):
     deploy(cluster, "An MCP server", copy_app(cluster, "tools"))
 
     async def pids(url, mode):
-        async with mcp.Client(f"{url}/mcp", mode=mode) as client:
+        http = httpx2.AsyncClient(headers=HOST, timeout=TIMEOUT, trust_env=False)
+        async with http, mcp.Client(streamable_http_client(f"{url}/mcp", http_client=http), mode=mode) as client:
             return {(await client.call_tool("pid")).structured_content["result"] for _ in range(20)}
 
     def visit(url, other):
         session = {"mcp-session-id": send_mcp(url, "initialize", HELLO, {}).headers["mcp-session-id"]}
         assert [send_mcp(each, "ping", {}, session).status for each in (url, other) * 5] == [200] * 10
-        assert fetch(f"{other}/mcp", None, session, "DELETE").status == 200
+        assert fetch(f"{other}/mcp", None, HOST | session, "DELETE").status == 200
         assert send_mcp(url, "ping", {}, session).status == 404
         [pid] = asyncio.run(pids(url, "legacy"))
         return pid
 
     visit_both_replicas(cluster, visit)
     assert asyncio.run(pids(cluster.url, "auto"))
-    assert send_mcp(cluster.url, "initialize", HELLO, {"host": "tools.example.com"}).status == 421
-
-
-@pytest.mark.long
-def test_mcp_accepts_a_public_name(cluster):
-    project = copy_app(cluster, "tools")
-    with (project / "server.py").open("a") as file:
-        file.write(python_of("An MCP server"))
-    manifest = new_files("An MCP server")["pipeline.yaml"]
-    (project / "pipeline.yaml").write_text(manifest.replace("mcp.streamable_http_app --factory", "app"))
-    cluster.deploy(project)
-    assert send_mcp(cluster.url, "initialize", HELLO, {"host": "tools.example.com"}).status == 200
+    assert send_mcp(cluster.url, "initialize", HELLO, {"host": "other.example.com"}).status == 421
 
 
 def test_fastmcp_calls_a_typed_worker(cluster):
