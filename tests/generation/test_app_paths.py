@@ -44,7 +44,7 @@ def test_apps_keep_their_paths_on_a_cluster(cluster: Cluster) -> None:
     cluster.deploy(app("speech", path="/v1", models="org/voice") | {"keys": "required"})
     key = cluster.mosectl("key", "create", "--name=all")
     limited = cluster.mosectl("key", "create", "--name=limited", "--pipelines=chat")
-    for path in ["/v1/audio/voices", "/v1/download/a.mp3", "/v1/models/org/other"]:
+    for path in ["/v1/audio/voices", "/v1/download/a.mp3"]:
         assert (reached(path, key), reached(path)) == ("speech", 401)
         assert reached(path, limited) in (400, 404)
     assert reached("/v1/models", key) == reached("/v1/models/org/voice", key) == "gateway"
@@ -52,6 +52,17 @@ def test_apps_keep_their_paths_on_a_cluster(cluster: Cluster) -> None:
 
     cluster.deploy(app("chat", path="/v1", models="chat"))
     assert [reached("/v1/audio/voices", each) for each in (key, "none", limited)] == [400, 400, "chat"]
-    assert reached("/v1/models/org/voice", key, "DELETE") == "speech"
-    assert reached("/v1/models/org/voice", limited, "DELETE") == "chat"
     assert reached("/") == "root"
+
+
+def test_only_an_app_at_the_root_gets_paths_below_the_list_of_models(cluster: Cluster) -> None:
+    def status(method: str, name: str, body: bytes | None = None) -> int:
+        return fetch(f"{cluster.url}/v1/models/{name}", body, {"content-type": "application/json"}, method).status
+
+    cluster.deploy(app("chat", path="/v1", models="chat"))
+    assert (status("GET", "other"), status("POST", "other"), status("DELETE", "chat")) == (404, 405, 405)
+
+    cluster.deploy(app("speech", path="/", models="org/voice"))
+    assert status("DELETE", "org/voice") == status("GET", "other?model=org/voice") == 200
+    assert status("DELETE", "chat") == status("DELETE", "org/voice?model=chat") == 405
+    assert status("POST", "org/voice", b'{"model": "chat"}') == 405

@@ -49,13 +49,19 @@ pub(super) async fn select(shared: &Shared, request: &mut Inbound) -> Result<Arc
     let has_app = |key: Option<&KnownKey>| {
         candidates
             .as_ref()
-            .is_some_and(|it| unnamed::find_model(it, head, key).is_ok())
+            .is_some_and(|it| unnamed::may_pass_list(it, head, key))
     };
     let listed = list::respond(shared, head, has_app);
     let result = match (listed, candidates) {
         (Some(result), _) => result,
         (None, Some(candidates)) => match select_among(shared, candidates, request).await {
-            Ok(ControlFlow::Continue(route)) => return Ok(route),
+            // The body or the query may have named another route than the one that let the request pass the list.
+            Ok(ControlFlow::Continue(route)) => {
+                match list::respond(shared, &request.head, |_| unnamed::manages_models(&route)) {
+                    Some(result) => result,
+                    None => return Ok(route),
+                }
+            }
             Ok(ControlFlow::Break(response)) => return Err(response.into()),
             Err(refusal) => Err(refusal),
         },

@@ -12,6 +12,18 @@ use crate::request::{response_id, session_id};
 use crate::routing::models::Candidates;
 use crate::routing::route::Route;
 
+/// Returns whether a route gets paths below `/v1/models`. They may download or delete models, so an app has to ask for all paths.
+pub(super) fn manages_models(route: &Route) -> bool {
+    route.path == "/"
+}
+
+/// Returns whether a request below `/v1/models` is for an app that gets such paths.
+pub(super) fn may_pass_list(candidates: &Candidates, head: &Parts, key: Option<&KnownKey>) -> bool {
+    let name = super::model_in_query(&head.uri).or_else(|| find_model(candidates, head, key).ok());
+    let routes = name.and_then(|name| candidates.find(Some(name.as_str())));
+    routes.is_some_and(|routes| routes.routes().any(|route| manages_models(route)))
+}
+
 pub(super) fn find_model(
     candidates: &Candidates,
     head: &Parts,
