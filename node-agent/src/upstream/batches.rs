@@ -230,7 +230,7 @@ impl Drop for RemoteOwner {
 /// The payload of a large response that the link has not sent yet.
 pub(super) struct UnsentPayload {
     payload: Bytes,
-    batches: Arc<IncomingBatches>,
+    _count: UnsentBytes,
 }
 
 impl UnsentPayload {
@@ -239,10 +239,9 @@ impl UnsentPayload {
         if payload.len() <= MAX_INLINE_BYTES {
             return payload;
         }
-        batches.unsent_bytes.fetch_add(payload.len(), Ordering::Relaxed);
         Bytes::from_owner(Self {
+            _count: UnsentBytes::new(payload.len(), batches),
             payload,
-            batches: batches.clone(),
         })
     }
 }
@@ -253,10 +252,24 @@ impl AsRef<[u8]> for UnsentPayload {
     }
 }
 
-impl Drop for UnsentPayload {
+/// Counts toward [`MAX_UNSENT_RESPONSE_BYTES`] until it is dropped.
+pub(super) struct UnsentBytes {
+    bytes: usize,
+    batches: Arc<IncomingBatches>,
+}
+
+impl UnsentBytes {
+    pub(super) fn new(bytes: usize, batches: &Arc<IncomingBatches>) -> Self {
+        batches.unsent_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let batches = batches.clone();
+        Self { bytes, batches }
+    }
+}
+
+impl Drop for UnsentBytes {
     /// Must neither use nor drop a [`FrameSender`], because the connection may be locked.
     fn drop(&mut self) {
-        let bytes = self.payload.len();
+        let bytes = self.bytes;
         let before = self.batches.unsent_bytes.fetch_sub(bytes, Ordering::Relaxed);
         if before > MAX_UNSENT_RESPONSE_BYTES && before - bytes <= MAX_UNSENT_RESPONSE_BYTES {
             self.batches.has_sent.notify_one();

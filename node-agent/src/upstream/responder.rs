@@ -13,7 +13,7 @@ use mosec_types::{ErrorCode, Span, SpanKind};
 use mosec_wire::link::frame::Frame;
 use mosec_wire::{Disposition, ItemResponse};
 
-use super::batches::{IncomingBatch, UnsentPayload};
+use super::batches::{IncomingBatch, UnsentBytes, UnsentPayload};
 use super::transfers;
 
 /// Maximum size of one request's unsent events if nothing has been sent for [`MAX_STALL`]. This only happens on a slow link,
@@ -70,7 +70,9 @@ impl LinkResponder {
         if result.len() > large::MAX_BYTES {
             return self.finish(self.response(ErrorCode::Worker, TOO_LARGE.into()));
         }
+        let unsent = UnsentBytes::new(result.len(), &self.batch.batches);
         tokio::spawn(async move {
+            let _unsent = unsent;
             match transfers::send_result(&self.batch, self.item, result).await {
                 Ok(()) => self.respond(outcome),
                 // The link has failed, or the upstream has ended the request.
