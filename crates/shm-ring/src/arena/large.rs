@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use super::buddy::{BuddyAllocator, block_bytes, order_of};
+use super::buddy::{BuddyAllocator, MAX_BLOCK_BYTES, block_bytes, order_of};
 use super::{Arena, Extent, Inner, MAX_SEGMENTS, State};
 use crate::segment::Segment;
 
@@ -57,7 +57,12 @@ impl State {
             // The rest is for ordinary segments.
             None if self.segments.len() >= MAX_SEGMENTS - 32 => return None,
             None => {
-                let segment = Segment::create_sparse(block_bytes(order)).ok()?;
+                // Segments stay forever, so the last ones must fit any payload.
+                let size = match self.segments.len() < MAX_SEGMENTS - 64 {
+                    true => block_bytes(order),
+                    false => MAX_BLOCK_BYTES,
+                };
+                let segment = Segment::create_sparse(size).ok()?;
                 // Other payloads must find no block in it.
                 let mut full = BuddyAllocator::new(0);
                 full.alloc(0);

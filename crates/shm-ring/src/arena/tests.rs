@@ -18,6 +18,20 @@ fn arena(initial_bytes: usize, max_bytes: usize) -> Arena {
 }
 
 #[test]
+fn a_burst_of_smaller_requests_leaves_segments_for_the_largest() {
+    let arena = arena(64 << 10, 64 << 10);
+    arena.allow_large(8 << 30);
+    let burst = Vec::from_iter(std::iter::from_fn(|| arena.alloc_large_request(9 << 20)));
+    assert!(arena.alloc_large_request(1 << 30).is_none());
+    drop(burst);
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while arena.alloc_large_request(1 << 30).is_none() {
+        assert!(Instant::now() < deadline, "no free segment is large enough");
+        thread::yield_now();
+    }
+}
+
+#[test]
 fn a_payload_stays_until_its_last_clone_is_dropped() {
     let arena = arena(64 << 10, 64 << 10);
     let mut extent = arena.alloc(3000).unwrap();
