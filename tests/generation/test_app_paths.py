@@ -48,7 +48,7 @@ def test_apps_keep_their_paths_on_a_cluster(cluster: Cluster) -> None:
         assert (reached(path, key), reached(path)) == ("speech", 401)
         assert reached(path, limited) in (400, 404)
     assert reached("/v1/models", key) == reached("/v1/models/org/voice", key) == "gateway"
-    assert reached("/v1/audio/speech", key, "POST") == 400
+    assert reached("/v1/audio/speech", key, "POST") == reached("/v1/messages", key, "POST") == 400
 
     cluster.deploy(app("chat", path="/v1", models="chat"))
     assert [reached("/v1/audio/voices", each) for each in (key, "none", limited)] == [400, 400, "chat"]

@@ -1,9 +1,12 @@
 """Sessions return to their process: across gateways, scaling and updates."""
 
+import contextlib
 import json
 import os
 import signal
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 
@@ -81,9 +84,14 @@ def wait_for_leaving(cluster: Cluster, count: int) -> None:
 def test_no_session_reaches_a_wrong_replica_while_stages_grow_and_a_gateway_restarts(cluster: Cluster) -> None:
     cluster.deploy(manifest(*KINDS))
     sessions = [Session(cluster.urls[number % 2], list(KINDS)[number % 3]) for number in range(1000)]
+    shares = Counter(session.pid for session in sessions)
+    assert len(shares) == 6 and min(shares.values()) > 80, shares
 
     def use_next() -> bool:
         sessions.append(sessions.pop(0))
+        with contextlib.suppress(OSError, HTTPException):
+            response = sessions[-1].send(cluster.urls[1])
+            assert response.status == 200 or b"has not received the pipelines" in response.body, response
         return sessions[-1].check(cluster.url)
 
     with Load(use_next, pause=0.005):
@@ -163,8 +171,8 @@ def test_a_busy_or_failing_replica_keeps_its_sessions(cluster: Cluster, release:
     assert statuses + [each.result().status for each in slow] == [429, 200, 200, 200]
 
     def is_ejected() -> bool:
-        one.send(cluster.url, status=500)
-        other.send(cluster.url)
+        for url in cluster.urls * 2:
+            fetch(f"{url}/header/x?broken={one.pid}")
         return any("is failing while others" in cluster.daemons[f"agent-{number}"].output for number in (1, 2))
 
     wait_until(is_ejected, "the replica is ejected")

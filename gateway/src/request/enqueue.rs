@@ -129,8 +129,8 @@ pub(super) struct Session {
     pub(super) node: u32,
     /// Set before each attempt.
     pub(super) target: Option<SessionTarget>,
-    /// Whether the request begins a new session if this one is lost.
-    may_restart: bool,
+    /// The key and the first lines for a new session, if the request may begin one after this one is lost.
+    restart: Option<(Option<AffinityKey>, Bytes)>,
 }
 
 impl ReceivedRequest {
@@ -178,7 +178,7 @@ impl ReceivedRequest {
         self.session = Some(Box::new(Session {
             node,
             target: None,
-            may_restart,
+            restart: may_restart.then(|| (self.affinity, self.first_lines.clone())),
         }));
         (self.is_pinned, self.affinity) = (true, Some(affinity::key_of(line.as_bytes())));
         self.first_lines = [&self.first_lines, line.as_bytes()].concat().into();
@@ -191,11 +191,11 @@ impl ReceivedRequest {
         route: &mut Arc<Route>,
         headers: &HeaderMap,
     ) -> bool {
-        if self.session.take_if(|it| it.may_restart).is_none() {
+        let Some(restart) = self.session.as_mut().and_then(|it| it.restart.take()) else {
             return false;
-        }
-        // Without a key, the lines that pin the request have no effect.
-        (self.is_pinned, self.affinity) = (false, None);
+        };
+        (self.affinity, self.first_lines) = restart;
+        (self.is_pinned, self.session) = (false, None);
         router
             .select_successor(route, &self.method, headers)
             .map(|next| *route = next)

@@ -12,8 +12,7 @@ use crate::http::edited_body::Editor;
 use crate::http::json::{self, Edit};
 use crate::routing::route::Route;
 
-/// Length of the longest owner: three numbers, the process, and their hyphens.
-const MAX_OWNER_BYTES: usize = 20 + 5 + 10 + 16 + 3;
+const PROCESS_DIGITS: usize = 16;
 
 /// Returns the owner of the session that the head of a request names.
 pub(super) fn in_head(route: &Route, head: &Parts) -> Option<Owner> {
@@ -53,10 +52,10 @@ pub(super) fn find_cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a 
 pub(super) fn split(text: &[u8]) -> Option<(Vec<Edit>, Owner)> {
     let mut found = memmem::find_iter(text, SEPARATOR).filter_map(|start| {
         let rest = &text[start + SEPARATOR.len()..];
-        let is_part = |byte: &&u8| byte.is_ascii_hexdigit() || **byte == b'-';
-        let length = rest.iter().take(MAX_OWNER_BYTES).take_while(is_part).count();
+        // The process follows three numbers. Other text may follow it, as in `ID-out.zip`.
+        let length = memchr::memchr_iter(b'-', rest).nth(2)? + 1 + PROCESS_DIGITS;
         let edit = (start..start + SEPARATOR.len() + length, String::new());
-        Some((edit, parse(&rest[..length])?))
+        Some((edit, parse(rest.get(..length)?)?))
     });
     let (first, owner) = found.next()?;
     Some(([first].into_iter().chain(found.map(|it| it.0)).collect(), owner))
@@ -74,7 +73,7 @@ pub(super) struct FieldEditor {
 
 impl Editor for FieldEditor {
     fn edit(&mut self, message: &[u8], json: &[u8], out: &mut Vec<u8>) {
-        let (key, parameter) = (format!("\"{}\"", self.name), format!("?{}=", self.name));
+        let (key, parameter) = (format!("\"{}\"", self.name), format!("{}=", self.name));
         let in_fields = memmem::find_iter(json, &key).filter_map(|start| {
             let mut rest = &json[start + key.len()..];
             json::skip(&mut rest, b':')?;
@@ -84,7 +83,7 @@ impl Editor for FieldEditor {
         // The older transport of MCP begins with an event whose data is the URL of the session.
         let is_url = matches!(json.trim_ascii_start(), [b'/', ..] | [b'h', b't', b't', b'p', ..]);
         let in_url = is_url
-            .then(|| memmem::find(json, parameter.as_bytes()))
+            .then(|| memmem::find_iter(json, &parameter).find(|&at| matches!(json[..at], [.., b'?' | b'&'])))
             .flatten()
             .map(|start| {
                 start
@@ -122,7 +121,7 @@ mod tests {
             ),
             (
                 true,
-                "data: http://a/b?id=1@&c=2\n\ndata: {\"id\":\"a@\"}\n\ndata: {\"id\":\"cut",
+                "data: http://a/b?uid=0&id=1@&c=2\n\ndata: {\"id\":\"a@\"}\n\ndata: {\"id\":\"cut",
             ),
         ] {
             let plain = text.replace('@', "");
@@ -142,10 +141,11 @@ mod tests {
     }
 
     #[test]
-    fn an_incomplete_or_longer_suffix_names_no_owner() {
+    fn a_suffix_must_be_complete_but_may_be_inside_a_name() {
         for length in 0..SUFFIX.len() {
             assert_eq!(split(&SUFFIX.as_bytes()[..length]), None);
         }
-        assert_eq!(split(format!("{SUFFIX}0").as_bytes()), None);
+        let path = format!("/a{SUFFIX}-1.zip").into_bytes();
+        assert_eq!(json::apply(&path, split(&path).unwrap().0), b"/a-1.zip");
     }
 }

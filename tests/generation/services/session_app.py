@@ -28,7 +28,7 @@ async def use(request: Request) -> Response:
     while not os.path.exists(fields.get("until", "/")):
         await asyncio.sleep(0.01)
     name = fields.get("task_id") or request.headers.get("mcp-session-id")
-    return JSONResponse(PROCESS, int(fields.get("status", 200)) if name in SESSIONS else 409)
+    return JSONResponse(PROCESS, 200 if name in SESSIONS else 409)
 
 
 async def watch(socket: WebSocket) -> None:
@@ -38,7 +38,8 @@ async def watch(socket: WebSocket) -> None:
 
 
 async def describe(request: Request) -> Response:
-    return JSONResponse(PROCESS | {"path": request.url.path})
+    fails = request.query_params.get("broken") == str(os.getpid())
+    return JSONResponse(PROCESS | {"path": request.url.path}, 500 if fails else 200)
 
 
 routes = [

@@ -90,11 +90,11 @@ pub(super) async fn prepare(
     if is_sticky {
         received.affinity = received
             .affinity
-            .or_else(|| sticky::key_of_browser(route, request));
-        received.ask_for_replica(route, owner.map(|it| it.replica));
-    }
-    if let Some(owner) = owner {
-        received.bind_to_session(route, owner, sticky::is_page_load(route, request));
+            .or_else(|| sticky::key_of_new_session(route, request, id));
+        received.ask_for_replica(
+            route,
+            owner.filter(|it| it.process.is_none()).map(|it| it.replica),
+        );
     }
     // If a request crashes the model of vLLM, its server responds with 500 before it exits.
     let stage = route.pipeline.stage(route.last_stage);
@@ -103,6 +103,9 @@ pub(super) async fn prepare(
         route.is_engine() && (request.origin.job.is_some() || stage.is_some_and(is_last_chance));
     if checks_crash {
         received.ask_for_crash_check();
+    }
+    if let Some(owner) = owner {
+        received.bind_to_session(route, owner, sticky::is_page_load(route, request));
     }
     let prepared = Prepared {
         id,

@@ -12,7 +12,7 @@ use hyper::{HeaderMap, Method, StatusCode, Uri};
 use mosec_dispatch::pin::{self, Owner};
 use mosec_dispatch::{AffinityKey, affinity};
 use mosec_types::spec::Sessions;
-use mosec_types::{ErrorCode, ReplicaId};
+use mosec_types::{ErrorCode, ReplicaId, RequestId};
 
 use crate::http::response::{self, HttpResponse};
 use crate::http::{edited_body, json};
@@ -129,13 +129,18 @@ pub(super) fn is_page_load(route: &Route, request: &Inbound) -> bool {
         && has_text(&request.head.headers, ACCEPT, "text/html")
 }
 
-/// Returns a key for the requests that a browser sends at the same time, before it has the cookie.
-pub(super) fn key_of_browser(route: &Route, request: &Inbound) -> Option<AffinityKey> {
+/// Returns a key that spreads new sessions evenly. Without one, they would gather at a node that looks idle.
+pub(super) fn key_of_new_session(route: &Route, request: &Inbound, id: RequestId) -> Option<AffinityKey> {
     let headers = &request.head.headers;
-    (route.sessions() == Some(&Sessions::Cookie) && has_text(headers, USER_AGENT, "mozilla/")).then(|| {
-        let address = headers.get("x-forwarded-for").ok_or(request.origin.peer);
-        affinity::key_of(format!("{address:?}{:?}", headers.get(USER_AGENT)).as_bytes())
-    })
+    let text = match route.sessions()? {
+        // A browser may send several requests before it has the cookie.
+        Sessions::Cookie if has_text(headers, USER_AGENT, "mozilla/") => {
+            let address = headers.get("x-forwarded-for").ok_or(request.origin.peer);
+            format!("{address:?}{:?}", headers.get(USER_AGENT))
+        }
+        _ => id.to_hex(),
+    };
+    Some(affinity::key_of(text.as_bytes()))
 }
 
 /// Removes the header in which the agent names the replica of a response.

@@ -57,8 +57,10 @@ pub(super) fn find_model(
     let found = named
         .or_else(|| routes.iter().find(|route| has_session(route)))
         .or_else(only);
+    let needs_model =
+        retry::only_runs_model(path) || path.ends_with("/v1/messages") || path.ends_with("/rerank");
     // A revision without `models` gets these requests as long as it serves.
-    let is_other_path = !retry::only_runs_model(path) && candidates.find(None).is_none();
+    let is_other_path = !needs_model && candidates.find(None).is_none();
     found
         .filter(|route| route.is_engine() && is_other_path)
         .and_then(|route| name_of(route))
