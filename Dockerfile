@@ -9,7 +9,7 @@
 ARG RUST_IMAGE=rust:1.95-slim-bookworm
 ARG DEBIAN_IMAGE=debian:bookworm-slim
 ARG AGENT_IMAGE=python:3.11-slim-bookworm
-# Its program must have a hash in configs/docker/micromamba.sha256.
+# configs/docker/micromamba.sh checks its program.
 ARG MICROMAMBA_IMAGE=mambaorg/micromamba:2.9.0
 
 FROM ${RUST_IMAGE} AS build
@@ -88,9 +88,8 @@ COPY configs/docker/user.sh configs/compose/tokens.sh /usr/local/share/mosec/
 RUN sh /usr/local/share/mosec/user.sh && install -d -o mosec -g mosec -m 700 /tokens/agent /tokens/gateway
 # Installs the `conda` packages of pipelines.
 COPY --from=micromamba /bin/micromamba /usr/local/bin/
-COPY configs/docker/micromamba.sha256 /usr/local/share/mosec/
-RUN grep "^$(sha256sum /usr/local/bin/micromamba | cut -c-64) " /usr/local/share/mosec/micromamba.sha256 \
- || { echo "MICROMAMBA_IMAGE has an unknown program: check it, and add its hash to configs/docker/micromamba.sha256" >&2; exit 1; }
+COPY configs/docker/micromamba.sh configs/docker/micromamba.sha256 /usr/local/share/mosec/
+RUN sh /usr/local/share/mosec/micromamba.sh /usr/local/bin/micromamba
 # Only the downloader of model files imports these packages.
 COPY --from=build /out/s3/ /usr/local/share/mosec/s3/
 COPY --from=build /out/wheel/ /tmp/wheel/

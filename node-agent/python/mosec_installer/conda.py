@@ -65,13 +65,17 @@ def create(prefix: Path, lines: list[str], urls: list[str], work: Path, cache: P
     else:
         arguments += _solver_arguments(lines)
     variables = {name: value for name, value in variables.items() if name not in ("CONDARC", "MAMBARC")}
-    variables |= {"MAMBA_ROOT_PREFIX": str(root), "CONDA_PKGS_DIRS": str(root / "pkgs")}
+    # micromamba registers each prefix in its home, and that of the agent may be read-only.
+    (work / ".netrc").symlink_to(os.path.expanduser("~/.netrc"))
+    variables |= {"HOME": str(work), "MAMBA_ROOT_PREFIX": str(root), "CONDA_PKGS_DIRS": str(root / "pkgs")}
     # The agent may remove the cache before the environment.
     arguments += ["--no-always-softlink", "--no-allow-softlinks"]
     with (root / "lock").open("w") as lock:
         # One installation could remove a package that it takes for incomplete, while another extracts it.
         fcntl.flock(lock, fcntl.LOCK_EX)
         run("create", "--yes", f"--prefix={prefix}", "--override-channels", *arguments)
+    # If the disk fills while micromamba writes the prefix into files, it cuts them off and reports success.
+    (work / "space").write_bytes(os.urandom(1 << 20))
 
 
 def _copy_settings(listing: str, work: Path) -> list[Path]:
@@ -131,6 +135,9 @@ def _explain(output: str, lines: list[str]) -> str:
         shown.append(
             "builds differ between channels and systems: write the file with `conda env export --from-history`"
         )
+    # micromamba omits the reason if it cannot extract a package.
+    if "Write failed" in output:
+        return "cannot extract a package: No space left on device"
     return "\n".join(shown + FULL_DISK.findall(output)[:1])
 
 

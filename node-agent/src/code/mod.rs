@@ -28,7 +28,7 @@ use mosec_types::requirements::{REINSTALL_COMMENT, may_use_source};
 use mosec_types::spec::conda::allows_python;
 use mosec_types::spec::{PythonSource, SecretUse};
 use mosec_types::text::with_causes;
-use mosec_types::{BundleId, PipelineName, PipelineSpec, StartPhase, Topology};
+use mosec_types::{BundleId, PipelineName, PipelineSpec, StageSpec, StartPhase, Topology};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -84,7 +84,7 @@ pub(crate) enum CodeError {
     /// The output of the installer comes last, because long errors are shortened at the beginning.
     #[error("cannot install the requirements with {tool}:\n{problem}")]
     Requirements { tool: &'static str, problem: String },
-    #[error("cannot prepare the conda environment:\n{0}")]
+    #[error("cannot prepare the conda environment: {0}")]
     Conda(String),
     #[error("cannot read the requirements: {0}")]
     RequirementFiles(String),
@@ -237,14 +237,19 @@ impl CodeStore {
         }
         let python = source.python.as_deref().unwrap_or(node_python);
         let may_lack_mosec = !spec.has_workers() && python != node_python;
-        if !source.has_packages() && !may_lack_mosec {
+        let sets_path = |stage: &StageSpec| stage.env.iter().any(|env| env.contains_key("PATH"));
+        let is_on_own_path = !python.contains('/') && spec.stages.iter().any(sets_path);
+        if !source.has_packages() && (is_on_own_path || !may_lack_mosec) {
             return Ok(code);
         }
         let launcher = self.launcher(code.dirs.clone()).await?;
         let inspected = Interpreter::inspect(&launcher, python).await;
         let base = match inspected {
             // It may only start with the `env` of the stage.
-            Err(_) if !source.has_packages() => return Ok(code),
+            Err(error) if !source.has_packages() => {
+                code.warning = Some(error.to_string());
+                return Ok(code);
+            }
             result => result?,
         };
         let mut installer = base.executable.clone();

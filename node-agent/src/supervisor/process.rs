@@ -460,22 +460,14 @@ fn runner_command(replica: &Replica, inputs: &Inputs, socket: OwnedFd) -> Comman
             command.env(READABLE_LOGS, "1");
         }
     }
-    let path = code.bin.as_deref().map(|bin| ("PATH", path_starting_with(bin)));
-    let activated = code
-        .variables
-        .iter()
-        .map(|(name, value)| (name.as_str(), value.into()));
-    for (name, value) in path.into_iter().chain(activated) {
-        if !uses_node_python || !(name == "PATH" || name.starts_with("PYTHON")) {
-            command.env(name, value);
-        } else if !replica
-            .stage
-            .env_of(replica.id)
-            .is_some_and(|env| env.contains_key(name))
-        {
-            command.env(format!("{FOR_ENGINE}{name}"), value);
-        }
+    let key = |name: &str| match uses_node_python && (name == "PATH" || name.starts_with("PYTHON")) {
+        true => format!("{FOR_ENGINE}{name}"),
+        false => name.to_owned(),
+    };
+    if let Some(bin) = &code.bin {
+        command.env(key("PATH"), path_starting_with(bin));
     }
+    command.envs(code.variables.iter().map(|(name, value)| (key(name), value)));
     if replica.stage.engine.is_some() {
         command.envs(uses_node_python.then_some((ENGINE_PYTHON, python)));
         command.envs(code.base_python.as_ref().map(|base| (BASE_PYTHON, base)));
@@ -483,7 +475,7 @@ fn runner_command(replica: &Replica, inputs: &Inputs, socket: OwnedFd) -> Comman
     inputs.models.add_to(&mut command);
     command.envs(replica.gpu_variables());
     if let Some(env) = replica.stage.env_of(replica.id) {
-        command.envs(env);
+        command.envs(env.iter().map(|(name, value)| (key(name), value)));
     }
     inputs.secrets.add_to(&mut command);
     command

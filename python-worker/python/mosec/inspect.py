@@ -87,7 +87,7 @@ def inspect_script(argv: Sequence[str]) -> dict[str, Any]:
         return error_result("never called Server.run()", file=path, expected=expected)
     spec = specs[0]
     _resolve_paths(spec["source"], script_directory)
-    interpreter.replace_in_commands(spec)
+    interpreter.record_in_stages(spec)
     result = {"spec": spec, "warnings": warnings + variables.warnings(spec) + source.directory_warnings()}
     return result | ({"step_stages": step_stages} if step_stages else {})
 

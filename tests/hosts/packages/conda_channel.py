@@ -58,4 +58,5 @@ def _describe(content):
     if not isinstance(content, str):
         return {"path_type": "softlink", "size_in_bytes": 0}
     digest = hashlib.sha256(content.encode()).hexdigest()
-    return {"path_type": "hardlink", "size_in_bytes": len(content), "sha256": digest}
+    rewritten = {"prefix_placeholder": "/PLACEHOLDER", "file_mode": "text"} if "/PLACEHOLDER" in content else {}
+    return {"path_type": "hardlink", "size_in_bytes": len(content), "sha256": digest} | rewritten

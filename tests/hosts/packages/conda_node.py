@@ -53,9 +53,10 @@ class Node(Cluster):
         done = self.run_mosectl("deploy", self.manifest(name, **settings), f"--timeout={5 * TIMEOUT}s", status=status)
         return done.stdout + done.stderr
 
-    def serve_engine(self, **settings):
+    def serve_engine(self, executable=None, **settings):
         """Deploys a script with `sys.executable` in its command, and returns the engine's description."""
         engine = "server.append_engine(sys.executable + ' engine.py {port}', route='/engine')"
+        engine = f"sys.executable = {executable!r} or sys.executable\n{engine}"
         script = f"import sys, mosec\nserver = mosec.Server(**{settings!r})\n{engine}\nserver.run()\n"
         self.deploy(self.write("server.py", script), "--name=engine", f"--timeout={5 * TIMEOUT}s")
         return self.describe_engine()

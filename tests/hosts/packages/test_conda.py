@@ -5,6 +5,7 @@ import re
 import shutil
 import sys
 import venv
+from importlib import metadata
 from pathlib import Path
 
 import pytest
@@ -51,7 +52,7 @@ def test_workers_get_the_programs_and_variables_but_no_packages_of_the_node(node
     assert (env["A"], env["B"], env["GL"]) == (f"{prefix}/a b", "stage", "1")
     assert env["PATH"].startswith(f"{prefix}/bin:") and prefix not in env.get("LD_LIBRARY_PATH", "")
     assert node.ask("run('tool'), load('local').VALUE, util.find_spec('pytest')") == ["1", "1", None]
-    assert node.ask("metadata.version('mosec-cluster')") == mosec.__version__
+    assert node.ask("metadata.version('mosec-cluster')") == metadata.version("mosec-cluster")
     assert not (node.directory / "outside").exists()
 
 
@@ -114,19 +115,20 @@ def test_an_installation_ends_with_its_agent_and_starts_again(node):
     assert "unfinished" not in node.ask("os.listdir(sys.prefix)")
 
 
-def test_an_installation_that_fills_the_disk_starts_again(node):
+@pytest.mark.parametrize("used", [10_000_000, 6_000_000], ids=["extraction", "linking"])
+def test_an_installation_that_fills_the_disk_starts_again(node, used):
     node.stop("agent-1")
-    mount = 'mount -t tmpfs -o size=8m tmpfs "$0" && exec "$@"'
+    mount = 'mount -t tmpfs -o size=12m tmpfs "$0" && exec "$@"'
     launcher = ["unshare", "--map-root-user", "--mount", "sh", "-c", mount, node.shared]
     agent = node.start_agent(1, f"--data-dir={node.shared}/data", launcher=launcher, env={"HOME": node.home})
     node.wait_until_ready()
-    node.channel.add("large", "1", {"large": "x" * 4_000_000})
+    node.channel.add("large", "1", {"large": "/PLACEHOLDER" + "x" * 4_000_000}, depends=["python", "pip"])
     filler = Path(f"/proc/{agent.process.pid}/root{node.shared}/filler")
-    filler.write_bytes(bytes(6_000_000))
+    filler.write_bytes(bytes(used))
     assert "No space left on device" in node.serve(conda=["large"], status=1)
     filler.unlink()
     node.serve(conda=["large"])
-    assert node.ask("os.path.getsize(sys.prefix + '/large')") == 4_000_000
+    assert node.ask("os.path.getsize(sys.prefix + '/large')") > 4_000_000
 
 
 def test_workers_use_a_moved_package_without_a_new_installation(node):
@@ -205,7 +207,7 @@ def test_mistakes_are_reported_with_their_place(node):
         assert expected in output and "SECRET" not in output
     assert "conda: has its own interpreter" in node.serve(conda=["tool"], python="python3", status=None)
     assert 'a list such as ["ffmpeg"]' in node.serve(conda="ffmpeg", status=None)
-    assert not node.status()["deployments"]
+    assert not node.status()["pipelines"]
 
 
 def test_a_missing_program_and_another_required_python_are_named(node):
@@ -217,6 +219,16 @@ def test_a_missing_program_and_another_required_python_are_named(node):
     node.wait_until(lambda: all(text in node.mosectl("logs", "app") for text in texts), "both hints")
 
 
+def test_a_library_that_only_the_nodes_have_does_not_stop_a_deployment(node):
+    (local := node.directory / "site-packages").mkdir()
+    (local / "vision.py").write_text("import ctypes\nctypes.CDLL('libabsent.so.1')")
+    files = {f"lib/python{MINOR}/site-packages/{name}.py": "VALUE = 1" for name in ("vision", "arrays")}
+    node.channel.add("vision", "1", files)
+    node.write("probe.py", "import arrays, vision\n" + (node.project / "probe.py").read_text())
+    node.deploy(node.manifest(conda=["vision"]), env={"PYTHONPATH": local})
+    assert node.ask("load('vision').VALUE") == 1
+
+
 def test_an_engine_gets_the_interpreter_of_its_pipeline(node):
     found = node.serve_engine(conda=node.write("environment.yml", "dependencies: [tool]").name)
     assert found["a"] == f"{found['prefix']}/a b"
@@ -224,14 +236,17 @@ def test_an_engine_gets_the_interpreter_of_its_pipeline(node):
     venv.create(bare := node.directory / "bare", symlinks=True)
     assert node.serve_engine(python=f"{bare}/bin/python")["prefix"] == str(bare)
     assert node.serve_engine(python=f"{bare}/bin/python", requirements=[LOCAL])["modules"] == ["local"]
-    node.serve("engine", stage={"engine": "/laptop/bin/python3 engine.py {port}"})
-    assert node.describe_engine()["prefix"] == sys.prefix
+    assert node.serve_engine(executable="/laptop/bin/python3")["prefix"] == sys.prefix
+    wait_for_error(node, "cannot start '/typo/python3'", stage={"engine": "/typo/python3 engine.py {port}"})
     (node.shared / "python3.x").symlink_to(os.path.realpath(sys.executable))
-    node.serve("engine", python=f"{node.shared}/python3.x", stage={"engine": "python3 engine.py {port}"})
+    node.write("old/mosec.py", "raise SystemExit('only the engine may find this')")
+    stage = {"engine": "python3 engine.py {port}", "env": {"PYTHONPATH": "old"}}
+    node.serve("engine", python=f"{node.shared}/python3.x", stage=stage)
     assert node.describe_engine()["prefix"] == sys.base_prefix
 
 
 def test_the_instructions_name_the_micromamba_of_the_image():
     [version] = re.findall(r"micromamba:([\d.]+)", (ROOT / "Dockerfile").read_text())
+    assert f"micromamba={version}=0" in (ROOT / "configs/docker/micromamba.sh").read_text()
     for name in ("docs/guides/system-packages.md", "node-agent/python/mosec_installer/conda.py"):
         assert f"/download/{version}-0/" in (ROOT / name).read_text()

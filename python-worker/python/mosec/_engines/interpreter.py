@@ -2,7 +2,6 @@
 
 import os
 import re
-import shlex
 import shutil
 import sys
 from pathlib import Path
@@ -14,15 +13,15 @@ from mosec.log import internal_logger
 _ENGINE_PYTHON = "MOSEC_INTERNAL_ENGINE_PYTHON"
 _FOR_ENGINE = "MOSEC_INTERNAL_FOR_ENGINE_"
 _BASE_PYTHON = "MOSEC_INTERNAL_BASE_PYTHON"
+_SCRIPT_PYTHON = "MOSEC_INTERNAL_SCRIPT_PYTHON"
 
 
-def replace_in_commands(spec: dict[str, Any]) -> None:
-    """Removes the interpreter that inspects a script from its commands, if the script chooses another for the nodes."""
-    chosen = spec["source"].get("flag_defaults", {}).get("python", sys.executable)
-    if spec["source"].get("conda") or not _is_same(shutil.which(chosen) or chosen, sys.executable):
-        own = "|".join(map(re.escape, [shlex.quote(sys.executable), sys.executable]))
-        for engine in filter(None, (stage.get("engine") for stage in spec["stages"])):
-            engine["command"] = re.sub(rf"(?<![\w./-])({own})(?![\w./-])", "python", engine["command"])
+def record_in_stages(spec: dict[str, Any]) -> None:
+    """Tells the nodes which path in the commands of a script is its `sys.executable`."""
+    for stage in spec["stages"]:
+        if sys.executable in stage.get("engine", {}).get("command", ""):
+            each = stage.get("env") or [{}] * stage["replicas"]
+            stage["env"] = [env | {_SCRIPT_PYTHON: sys.executable} for env in each]
 
 
 def prepare(command: list[str], directory: str) -> tuple[list[str], dict[str, str]]:
@@ -33,20 +32,21 @@ def prepare(command: list[str], directory: str) -> tuple[list[str], dict[str, st
             variables[name.removeprefix(_FOR_ENGINE)] = variables.pop(name)
     python, base = variables.pop(_ENGINE_PYTHON, sys.executable), variables.pop(_BASE_PYTHON, None)
     path = os.pathsep.join([os.path.dirname(python), variables.get("PATH", os.defpath)])
-    for name in ("python", "python3"):
+    is_foreign, is_venv = _ENGINE_PYTHON in os.environ, Path(python).parent.parent.joinpath("pyvenv.cfg").exists()
+    for name in () if is_venv else ("python", "python3"):
         # Beside /usr/bin/python3.8, these names are missing or mean another version.
         found = shutil.which(name, path=path)
-        if not found or (_ENGINE_PYTHON in os.environ and not _is_same(found, python)):
+        if not found or (is_foreign and not _is_same(found, python)):
             link = Path(directory, f".{name}", name)
             link.parent.mkdir()
             link.symlink_to(python)
             path = f"{link.parent}{os.pathsep}{path}"
-    program = command[0]
-    # The `sys.executable` of a script is missing on other hosts, and lacks the requirements on the same host.
-    if re.fullmatch(r"/.*/python[\d.]*", program) and (not os.path.exists(program) or _is_same(program, base or "")):
-        internal_logger().warning("the engine runs with %s, the Python of its pipeline, instead of %s", python, program)
-        program = python
-    return [program, *command[1:]], variables | {"PATH": path}
+    # The interpreter of a script is missing on other hosts, and lacks the pipeline's packages on the same host.
+    local = variables.pop(_SCRIPT_PYTHON, None)
+    if local and (is_foreign or not os.path.exists(local) or (base and _is_same(local, base))):
+        internal_logger().info("the engine runs with %s, the Python of its pipeline, instead of %s", python, local)
+        command = [re.sub(rf"(?<![\w./-]){re.escape(local)}(?![\w./-])", lambda _: python, word) for word in command]
+    return command, variables | {"PATH": path}
 
 
 def _is_same(first: str, second: str) -> bool:

@@ -8,6 +8,7 @@ real classes on the nodes. docs/adr/0027-missing-packages-become-placeholders.md
 import functools
 import json
 import os
+import re
 import sys
 import tempfile
 import traceback
@@ -26,6 +27,7 @@ _MAX_PACKAGES = 100
 # Packages whose only purpose is to change the environment variables, from which scripts read their settings.
 _NEVER_REPLACED = ("dotenv",)
 _SCHEMA_PACKAGES = ("msgspec", "pydantic")
+_MISSING_LIBRARY = re.compile("cannot open shared object file|Unable to find .* library|library not found")
 _OPERATORS = ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "matmul", "and", "or")
 
 #: Packages that are placeholders in this process.
@@ -81,6 +83,13 @@ def record_error(error: BaseException | None) -> None:
             if getattr(parent, "__file__", None) is None:
                 _missing.append(error.name)
             return
+        if isinstance(error, ImportError | OSError) and _MISSING_LIBRARY.search(str(error)):
+            # The package is installed, but only the nodes have its system library.
+            for frame, _ in traceback.walk_tb(error.__traceback__):
+                package = frame.f_globals.get("__name__", "").partition(".")[0]
+                if frame.f_code.co_name == "<module>" and "-packages/" in frame.f_code.co_filename:
+                    _missing.append(package)
+                    return
         error = error.__cause__ or error.__context__
 
 
@@ -96,7 +105,7 @@ def _run_in_child(
             try:
                 _truth = truth
                 installed.extend(packages)
-                sys.meta_path.append(_Importer())
+                sys.meta_path.insert(0, _Importer())
                 file.write(json.dumps([read(), _missing, _condition], default=repr))
                 file.flush()
                 _streams.flush()
