@@ -1,13 +1,16 @@
 """Follows docs/guides/existing-services.md."""
 
 import itertools
+import json
 import shlex
 import shutil
 import wave
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
-from kit import ROOT, Cluster
+import httpx
+from kit import ROOT, TIMEOUT, Cluster, fetch_text
 
 from docs.tools.pages import Code, find_code
 
@@ -47,6 +50,14 @@ def visit_both_replicas(cluster: Cluster, visit: Callable[[str, str], object]) -
     """Calls `visit` with the gateways in both orders, until it has returned the process IDs of two replicas."""
     orders, pids = itertools.cycle([cluster.urls, cluster.urls[::-1]]), set()
     cluster.wait_until(lambda: pids.add(visit(*next(orders))) or len(pids) == 2, "responses of both replicas")
+
+
+def get(url: str) -> Any:
+    return json.loads(fetch_text(url))
+
+
+def post(url: str, **options: Any) -> httpx.Response:
+    return httpx.post(url, timeout=TIMEOUT, trust_env=False, **options).raise_for_status()
 
 
 def write_silence(path: Path, seconds: int) -> Path:

@@ -16,7 +16,7 @@ import mcp
 import pytest
 from kit import TIMEOUT, fetch, fetch_text
 from mcp.client.streamable_http import streamable_http_client
-from recipe_steps import copy_app, deploy, python_of, visit_both_replicas, write_silence
+from recipe_steps import copy_app, deploy, get, post, python_of, visit_both_replicas, write_silence
 
 JSON = {"content-type": "application/json", "accept": "application/json, text/event-stream"}
 HOST = {"host": "tools.example.com"}
@@ -43,11 +43,11 @@ def test_bentoml_runs_ffmpeg_for_requests_tasks_and_the_playground(cluster, page
     assert result["seconds"] == 210 and Path(result["program"]).is_relative_to(cluster.directory)
 
     def visit(url, other):
-        with bentoml.SyncHTTPClient(url, timeout=TIMEOUT) as client:
-            task = client.transcribe_later.submit(audio=short)
-            status = f"{other}/transcribe_later/status?task_id={task.id}"
-            cluster.wait_until(lambda: "in_progress" not in fetch_text(status), "the end of the task")
-            result = task.get()
+        # In BentoML 1.4.40, `submit` of this client raises an AttributeError with any server.
+        task = post(f"{url}/transcribe_later/submit", files={"audio": short.read_bytes()}).json()["task_id"]
+        status = f"{other}/transcribe_later/status?task_id={task}"
+        cluster.wait_until(lambda: get(status)["status"] == "completed", "the end of the task")
+        result = get(f"{url}/transcribe_later/get?task_id={task}")
         assert result["seconds"] == 3
         return result["pid"]
 

@@ -8,21 +8,22 @@ import struct
 from collections import Counter
 from pathlib import Path
 
-import httpx
 import numpy
 import pytest
 from kit import TIMEOUT, fetch, fetch_text
 from PIL import Image, ImageDraw
-from recipe_steps import MAX_NEW_LINES, RECIPES, copy_app, deploy, new_files, visit_both_replicas, write_silence
+from recipe_steps import (
+    MAX_NEW_LINES,
+    RECIPES,
+    copy_app,
+    deploy,
+    get,
+    new_files,
+    post,
+    visit_both_replicas,
+    write_silence,
+)
 from websockets.sync.client import connect
-
-
-def get(url):
-    return json.loads(fetch_text(url))
-
-
-def post(url, **options):
-    return httpx.post(url, timeout=TIMEOUT, trust_env=False, **options).raise_for_status()
 
 
 def test_recipes_are_short():
@@ -106,8 +107,8 @@ def test_a_video_of_300_mb_passes_as_a_request_and_as_a_job(cluster):
     video = b"FRAME\n".join([b"YUV4MPEG2 W1000 H1000 F25:1 Cmono\n", *frames])
     expected = hashlib.sha256(frames[:, ::-1].tobytes()).digest()
     url, other = cluster.urls
-    assert hashlib.sha256(fetch(f"{url}/inference", video).body).digest() == expected
-    job = json.loads(fetch(f"{other}/inference", video, {"prefer": "respond-async"}).body)["id"]
+    assert hashlib.sha256(post(f"{url}/inference", files={"file": video}).content).digest() == expected
+    job = post(f"{other}/inference", files={"file": video}, headers={"prefer": "respond-async"}).json()["id"]
     cluster.wait_until(lambda: get(f"{url}/mosec/jobs/{job}")["status"] not in ("queued", "running"), "the job's end")
     assert hashlib.sha256(fetch(f"{url}/mosec/jobs/{job}/result").body).digest() == expected
     assert not list(cluster.directory.glob("*.yuv"))

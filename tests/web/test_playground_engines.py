@@ -37,12 +37,12 @@ def test_forms_have_parameters_fields_and_uploads(page, url, tmp_path, route, pr
     attach(page, "audio", tmp_path / "note")
     page.fill("language", "en")
     send(page)
-    page.find(".result", "hello")
+    assert json.loads(page.find(".result", "hello").text) == ["hello", "en"]
 
     Select(page.field("Operation")).select_by_visible_text(f"GET {prefix}/tasks/{{number}}")
     page.fill("number", "75")
     send(page)
-    page.find(".result", "75")
+    assert page.find(".result", "75").text == "75"
     page.assert_accessible()
 
 
