@@ -14,6 +14,8 @@ use tokio::time::Instant;
 use crate::access_log;
 
 const ID_HEADER: HeaderName = HeaderName::from_static(job::ID_HEADER);
+/// Workers add an exception only on request, because gateways of 0.3.0 would pass it to the client.
+const EXCEPTION_LINE: &str = "@exception:\n";
 
 /// One attempt of a job. Its runner shares it with the origin of its request.
 pub(crate) struct JobContext {
@@ -72,8 +74,10 @@ impl JobContext {
     /// Gives a request the ID, and receives its progress. Returns an error if its headers become too large.
     #[cold]
     pub(super) fn attach(self: &Arc<Self>, request: &mut Request) -> Result<(), ErrorCode> {
-        // Workers add an exception only on request, because gateways of 0.3.0 would pass it to the client.
-        let line = format!("{}:{}\n@exception:\n", job::LINE_NAME, self.id);
+        let mut line = format!("{}:{}\n", job::LINE_NAME, self.id);
+        if line.len() + EXCEPTION_LINE.len() + request.headers.len() <= MAX_HEADER_BYTES {
+            line += EXCEPTION_LINE;
+        }
         if line.len() + request.headers.len() > MAX_HEADER_BYTES {
             return Err(ErrorCode::BadRequest);
         }

@@ -59,6 +59,16 @@ impl ApiError {
         )
     }
 
+    pub(super) fn is_busy(&self) -> bool {
+        matches!(
+            self,
+            Self::Rejected {
+                status: 429 | 503,
+                ..
+            }
+        )
+    }
+
     /// Returns whether the server has the API, but not the file or batch.
     pub(super) fn is_unknown_id(&self) -> bool {
         matches!(self, Self::Rejected { code, .. } if code == "file_not_found" || code == "batch_not_found")
@@ -277,8 +287,9 @@ impl Api {
 
     async fn begin(&self, request: Request<Vec<Piece>>) -> Result<Response<Incoming>> {
         let (head, pieces) = request.into_parts();
+        let has_file = pieces.iter().any(|it| matches!(it, Piece::File { .. }));
         let (chunks, length) = body::open(pieces).map_err(ApiError::Unreadable)?;
-        let response = if length > LARGE_BYTES as u64 {
+        let response = if has_file && length > LARGE_BYTES as u64 {
             self.client.send_large(Request::from_parts(head, chunks), length)
         } else {
             let whole = chunks

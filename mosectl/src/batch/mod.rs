@@ -23,6 +23,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, anyhow};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use serde::Deserialize as _;
 use serde_json::json;
 
 pub(crate) use self::api::Api;
@@ -108,11 +109,14 @@ pub(crate) async fn cancel(api: &Api, output: &Path, format: Output) -> Result {
         .into());
     }
     check_server(api).await?;
-    transfer::withdraw(api, &mut journal).await?;
-    let mut retry = Retry::default();
-    while let Err(error) = jobs::withdraw(api, &mut journal).await {
-        retry.wait(error, &mut Bar::new()).await?;
+    let (mut retry, mut bar) = (Retry::default(), Bar::new());
+    while let Err(error) = transfer::withdraw(api, &mut journal)
+        .await
+        .and(jobs::withdraw(api, &mut journal, &mut bar).await)
+    {
+        retry.wait(error, &mut bar).await?;
     }
+    drop(bar);
     journal.state = State::default();
     format.print(
         &json!({"cancelled": true}),
@@ -155,7 +159,7 @@ async fn fetch_schema(api: &Api, settings: &Settings, bar: &mut Bar) -> Result<S
     let is_needed = settings.input.is_dir() || matches!(format, Some(Format::Csv | Format::Tsv));
     let mut retry = Retry::default();
     loop {
-        match describe_route(api, settings).await {
+        match describe_route(api, settings, is_needed).await {
             Ok(schema) => return Ok(schema),
             Err(_) if !is_needed => break,
             Err(error) if error.is_temporary() => retry.wait(error.into(), bar).await?,
@@ -170,7 +174,8 @@ async fn fetch_schema(api: &Api, settings: &Settings, bar: &mut Bar) -> Result<S
     Ok(Schema::default())
 }
 
-async fn describe_route(api: &Api, settings: &Settings) -> Result<Schema, ApiError> {
+/// `needs_all`: whether it also fetches the models that the command does not name.
+async fn describe_route(api: &Api, settings: &Settings, needs_all: bool) -> Result<Schema, ApiError> {
     // A gateway that has just started describes no routes, and also fails the check.
     api.check().await?;
     let (path, document) = (api.url.path(), api.page(OPENAPI).await?);
@@ -178,35 +183,27 @@ async fn describe_route(api: &Api, settings: &Settings) -> Result<Schema, ApiErr
         Err(error) if error.is_temporary() => return Err(error),
         page => page.unwrap_or_default(),
     };
-    let mut by_model = BTreeMap::new();
-    for name in models[path]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(|it| it.as_str())
-    {
-        let page = format!("{MODELS}?model={}", utf8_percent_encode(name, NON_ALPHANUMERIC));
-        let own = api.page(&page).await?;
-        // Gateways of 0.3.0 send the list again. Their document describes only one of the models.
-        let is_only = own[path].is_array() && own[path][1].is_null();
-        let schema = Schema::of_route(if is_only { &document } else { &own[path] }, path);
-        by_model.insert(name.to_owned(), schema);
-    }
-    if by_model.is_empty() {
-        return Ok(Schema::of_route(&document, path));
-    }
-    let in_url = api
-        .url
-        .query()
-        .unwrap_or_default()
-        .split('&')
-        .find_map(|it| it.strip_prefix("model="));
-    let in_url = in_url.map(|name| percent_decode_str(name).decode_utf8_lossy());
+    let mut names = Vec::<String>::deserialize(&models[path]).unwrap_or_default();
+    let only = match &names[..] {
+        [] => return Ok(Schema::of_route(&document, path)),
+        [name] => Some(name.clone()),
+        _ => None,
+    };
+    let mut query = api.url.query().unwrap_or_default().split('&');
+    let in_url = query.find_map(|it| it.strip_prefix("model="));
+    let in_url = in_url.map(|name| percent_decode_str(name).decode_utf8_lossy().into_owned());
     let in_flag = settings.fields.iter().find(|(name, _)| name == "model");
-    Ok(Schema::of_models(
-        by_model,
-        in_flag.map(|it| &*it.1).or(in_url.as_deref()),
-    ))
+    let chosen = in_flag.map(|it| it.1.clone()).or(in_url).or(only.clone());
+    names.retain(|name| (needs_all && in_flag.is_none()) || chosen.as_ref() == Some(name));
+    let mut by_model = BTreeMap::new();
+    for name in names {
+        let page = format!("{MODELS}?model={}", utf8_percent_encode(&name, NON_ALPHANUMERIC));
+        let own = &api.page(&page).await?[path];
+        // Gateways of 0.3.0 send the list again. Their document describes only one of the models.
+        let is_old = own.is_array() && only.is_some();
+        by_model.insert(name, Schema::of_route(if is_old { &document } else { own }, path));
+    }
+    Ok(Schema::of_models(by_model, chosen.as_deref()))
 }
 
 fn open_source(

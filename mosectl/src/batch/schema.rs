@@ -64,31 +64,21 @@ impl Schema {
 
     /// `chosen` is the model of the requests that name none. Without it, the result has the fields of all models.
     pub(super) fn of_models(mut by_model: BTreeMap<String, Self>, chosen: Option<&str>) -> Self {
-        if by_model.len() == 1 {
-            return by_model.into_values().next().unwrap_or_default();
-        }
         let mut all = Self {
-            returns_files: by_model.values().all(|it| it.returns_files),
+            returns_files: by_model.values().any(|it| it.returns_files),
             upload: by_model.values().find_map(|it| it.upload.clone()),
             ..Self::default()
         };
         for schema in by_model.values_mut() {
             // The gateway needs this column, even if the worker does not declare it.
-            schema
-                .fields
-                .entry("model".into())
-                .or_default()
-                .types
-                .insert("string".into());
+            let model = schema.fields.entry("model".into()).or_default();
+            model.types.insert("string".into());
             for (name, field) in &schema.fields {
-                all.fields
-                    .entry(name.clone())
-                    .or_default()
-                    .types
-                    .extend(field.types.clone());
+                let known = all.fields.entry(name.clone()).or_default();
+                known.types.extend(field.types.clone());
             }
         }
-        let default = chosen.and_then(|name| by_model.get(name).cloned()).unwrap_or(all);
+        let default = chosen.map_or(all, |name| by_model.get(name).cloned().unwrap_or_default());
         Self { by_model, ..default }
     }
 

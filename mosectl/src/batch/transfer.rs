@@ -179,7 +179,8 @@ pub(super) async fn withdraw(api: &Api, journal: &mut Journal) -> Result<()> {
             // The server may have created a batch whose ID has not arrived.
             None => match api.create(&part.file).await {
                 Ok(id) => id,
-                Err(ApiError::Rejected { status: ..500, .. }) => continue,
+                Err(ApiError::Rejected { code, .. }) if code == "job_store_full" => continue,
+                Err(error) if !error.is_temporary() => continue,
                 Err(error) => return Err(error.into()),
             },
         };

@@ -223,10 +223,12 @@ def test_each_row_gets_the_types_of_its_model(user: User) -> None:
     user.batch("/shared in.csv out")
     assert [line["result"] for line in user.read("out")] == [{"id": 7}, {"id": "007", "text": "a", "price": 2}]
     user.batch("/shared?model=org%2FCounted ids.csv url")
-    user.batch("/shared ids.csv flag -F model=org/Untyped")
+    user.batch("/shared ids.csv flag -F model=org/Typed -F text=a")
     assert [user.read(name)[0]["result"]["id"] for name in ("url", "flag")] == [7, "007"]
     error = user.batch("/shared - bad --from csv", 1, input="model,id\norg/Counted,1\norg/Typed,1\n")
     assert 'line 3 does not suit its model: the route requires "text"' in error
+    user.batch("/shared - drawn --from csv", input="model,id\norg/Counted,1\norg/Draw,1\n")
+    assert [list(line)[-1] for line in user.read("drawn")] == ["result", "result_file"]
     assert b"org/" not in fetch(f"{user.url}/openapi/metadata.json").body
 
 

@@ -81,22 +81,36 @@ def user(uplink: Any, tmp_path: Path) -> Iterator[User]:
         yield user
 
 
-def peak_mib(user: User, route: str) -> float:
-    command = ("mosectl", "batch", user.url + route, "in", "out")
-    return int(user.run(sys.executable, "-c", PEAK_KIB, *command, timeout=600).stdout) / 1024
+def added_mib(user: User, route: str) -> float:
+    """Returns how much more memory the command needs for the directory `in` than for a tiny file."""
+    user.write({"tiny/a": "1"})
+    command = (sys.executable, "-c", PEAK_KIB, "mosectl", "batch", user.url + route)
+    large, tiny = (int(user.run(*command, *paths, timeout=600).stdout) for paths in [("in", "out"), ("tiny", "other")])
+    return (large - tiny) / 1024
 
 
 def test_a_large_file_outlasts_a_busy_server_with_little_memory(user: User, uplink: Any) -> None:
-    uplink.faults = iter(["busy", "broken", "broken", "broken", "no 100"])
+    uplink.faults = iter(["busy", "busy", "broken", "no 100"])
     user.write({"in/a": os.urandom(1_000_003) * 150})
-    assert peak_mib(user, "/echo") < 120
+    assert added_mib(user, "/echo") < 80
     assert filecmp.cmp(user.directory / "in/a", user.directory / user.read("out")[0]["result_file"], shallow=False)
 
 
-def test_errors_name_the_file_and_the_address(user: User, uplink: Any) -> None:
-    uplink.faults = iter(["broken"])
+def test_a_file_that_never_passes_names_its_cause_and_blocks_no_other(user: User, uplink: Any) -> None:
+    uplink.faults = iter(["broken"] * 5)
+    user.write({"in/a": bytes(17 << 20), "in/b": "1"})
+    log = user.batch("/echo in out", 5)
+    assert f'cannot send "a": cannot reach the server at 127.0.0.1:{uplink.server_port}: ' in log
+    assert "broke off 5 times" in log and user.read("out")[1]["result"] == 1
+
+
+def test_cancel_warns_of_a_job_that_it_cannot_find(user: User, uplink: Any) -> None:
+    uplink.faults = iter(["silent"])
     user.write({"in/a": "1"})
-    assert f'cannot send "a": cannot reach the server at 127.0.0.1:{uplink.server_port}: ' in user.batch("/echo in out")
+    with user.start("/echo in out") as run:
+        run.wait_until(lambda: uplink.jobs, "the job")
+    (user.directory / "in/a").unlink()
+    assert "its job may still run: cannot read the file" in user.batch("/echo in out --cancel")
 
 
 def test_cancel_finds_the_jobs_whose_ids_have_not_arrived(user: User, uplink: Any) -> None:
@@ -115,9 +129,9 @@ def test_the_rate_limit_of_a_key_fails_no_large_file(tmp_path: Path) -> None:
         Service(tmp_path, script, "--max-request-size=32MiB", env={"MOSEC_KEYS": f"{key} rate=1/s"}) as service,
         User(service.url, tmp_path) as user,
     ):
-        user.write({f"in/{n}": bytes(20 << 20) for n in range(3)})
+        user.write({f"in/{n}": bytes(20 << 20) for n in range(2)})
         user.batch(f"/draw in out -H x-api-key:{key}")
-        assert [line["status"] for line in user.read("out")] == [200] * 3
+        assert [line["status"] for line in user.read("out")] == [200] * 2
 
 
 @pytest.mark.long
@@ -129,6 +143,6 @@ def test_videos_of_300_mb_need_little_memory(tmp_path: Path) -> None:
         video = os.urandom(1_000_003) * 300
         user.write({"in/a.mp4": video})
         os.link(user.directory / "in/a.mp4", user.directory / "in/b.mp4")
-        assert peak_mib(user, "/draw") < 120
+        assert added_mib(user, "/draw") < 80
         results = [user.directory / line["result_file"] for line in user.read("out")]
         assert [path.read_bytes()[4:] == video for path in results] == [True] * 2

@@ -1,5 +1,6 @@
 """`mosectl jobs` reaches the store of a cluster through any member, within the role and scope of its user."""
 
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -58,11 +59,13 @@ def test_roles_and_scopes_apply_at_each_member(tmp_path: Path, job_store: str) -
 @pytest.mark.parametrize("worker", ["Mendable", "Yielding"])
 def test_only_operators_see_exceptions(job_store: str, worker: str) -> None:
     with Cluster() as cluster:
-        cluster.start_member()
+        cluster.run("mosectl", "secret", "keygen", "secrets.key")
+        cluster.start_member(1, "--secrets-key=secrets.key")
         cluster.start_agent()
         cluster.start_gateway(1, f"--job-store={job_store}")
         cluster.wait_until_ready()
-        cluster.mosectl("secret", "set", "token", input="made-up-secret")
+        set_secret = partial(cluster.run_mosectl, "secret", "set", "token", input="made-up-secret", status=None)
+        cluster.wait_until(lambda: set_secret().returncode == 0, "the format for secrets")
         stage = {"name": "s", "worker": f"mendable:{worker}", "env": {"TOKEN": {"secret": "token"}}}
         cluster.deploy(manifest("a") | {"stages": [stage | {"delivery": "at_most_once"}]})
         jobs, client, bulk = Jobs(cluster), Client(cluster.url), calls.connect(cluster.url)

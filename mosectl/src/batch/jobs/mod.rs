@@ -6,7 +6,7 @@
 mod request;
 mod response;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
@@ -34,6 +34,8 @@ const MAX_PARALLEL_BYTES: u64 = 16 << 20;
 const PARALLEL: usize = 8;
 /// Calls of one kind in a step.
 const STEP_JOBS: usize = 64;
+/// A request fails after this many broken uploads to a server that responds otherwise. A proxy may never let it pass.
+const MAX_BREAKS: u32 = 5;
 const POLL_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) struct Jobs<'a> {
@@ -44,6 +46,8 @@ pub(super) struct Jobs<'a> {
     items: Items<'a>,
     /// The request of each slot, and its share of [`AHEAD_BYTES`].
     ahead: VecDeque<(Item, u64)>,
+    /// The broken uploads in a row, by line.
+    breaks: BTreeMap<usize, u32>,
 }
 
 impl<'a> Jobs<'a> {
@@ -73,6 +77,7 @@ impl<'a> Jobs<'a> {
             items: Box::new(items.skip(journal.state.written.lines as usize)),
             journal,
             ahead: VecDeque::new(),
+            breaks: BTreeMap::new(),
         })
     }
 
@@ -219,11 +224,25 @@ impl<'a> Jobs<'a> {
                 answer,
                 Err(ApiError::Connection { .. } | ApiError::Rejected { status: 500.., .. })
             );
-            if answer.is_ok() || (is_first && !is_unclear) {
+            let mut breaks = self.breaks.remove(&item.line).unwrap_or_default();
+            if answer
+                .as_ref()
+                .is_err_and(|it| it.is_temporary() && !it.is_busy())
+                && self.api.check().await.is_ok()
+            {
+                breaks += 1;
+                self.breaks.insert(item.line, breaks);
+            }
+            if answer.is_ok() || breaks == MAX_BREAKS || (is_first && !is_unclear) {
                 jobs.unanswered.remove(&item.line);
             }
             jobs.slots[index] = match answer {
                 Ok(id) => Slot::Sent(id),
+                Err(error) if breaks == MAX_BREAKS => {
+                    let text =
+                        format!("the upload broke off {breaks} times ({error}): check the limits of proxies");
+                    Slot::Ended(failure(None, &text))
+                }
                 Err(error @ ApiError::Unreadable(_)) => Slot::Ended(failure(None, &error.to_string())),
                 Err(ApiError::Rejected {
                     status,
@@ -249,17 +268,18 @@ impl<'a> Jobs<'a> {
 }
 
 /// Cancels and deletes the jobs of an interrupted command. May be repeated after an error.
-pub(super) async fn withdraw(api: &Api, journal: &mut Journal) -> Result<()> {
+pub(super) async fn withdraw(api: &Api, journal: &mut Journal, bar: &mut Bar) -> Result<()> {
     let jobs = &mut journal.state.jobs;
     jobs.unused.extend(jobs.slots.iter().rev().filter_map(Slot::job));
     delete_unused(api, journal).await?;
     journal.state.jobs.slots.clear();
     // Only the same submission reveals the ID of its job.
     while let Some(entry) = journal.state.jobs.unanswered.last_entry() {
+        bar.note("repeating an interrupted upload to find its job");
         match api.submit_job(entry.get()).await {
             Ok(id) => api.delete_job(&id).await?,
-            Err(error) if error.is_temporary() => return Err(error.into()),
-            Err(_) => {}
+            Err(error) if error.is_busy() => return Err(error.into()),
+            Err(error) => bar.note(&format!("warning: its job may still run: {error}")),
         }
         entry.remove();
     }

@@ -52,7 +52,7 @@ impl Form {
         };
         let metadata = file.path.metadata().context("cannot read the file")?;
         let (mime, bytes) = (mime_of(&file.path), metadata.len());
-        let version = format!("{bytes} {} {}", metadata.ctime(), metadata.ctime_nsec());
+        let version = format!("{bytes} {} {}", metadata.mtime(), metadata.mtime_nsec());
         let path = std::path::absolute(&file.path)?.into();
         let content = Piece::File { path, bytes };
         if self.0.is_empty() {

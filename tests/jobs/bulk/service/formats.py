@@ -87,6 +87,6 @@ if __name__ == "__main__":
     server = Server()
     for worker in (Typed, Untyped, Streaming, Read, Draw, Undeclared):
         server.append_worker(worker, route=f"/{worker.__name__.lower()}", jobs=True)
-    for worker in (Counted, Typed, Untyped):
+    for worker in (Counted, Typed, Draw):
         server.append_worker(worker, route="/shared", models=[f"org/{worker.__name__}"], jobs=True)
     server.run()
