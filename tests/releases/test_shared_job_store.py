@@ -61,3 +61,24 @@ def test_old_and_new_gateways_finish_and_delete_the_work_of_each_other(tmp_path:
             with contextlib.closing(sqlite3.connect(job_store)) as db:
                 db.executescript(expire)
         cluster.wait_until(lambda: Jobs(cluster, store)("list")["bytes"] == 0, "an empty store")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("old_runs", [True, False])
+def test_an_old_gateway_reveals_no_exception(tmp_path: Path, old_runs: bool):
+    store = f"--job-store={tmp_path}/jobs.db"
+    with Cluster() as cluster:
+        cluster.start_member()
+        cluster.start_agent()
+        cluster.start_gateway(1, store, f"--run-jobs={old_runs}", programs=builder.install("92b1b640"))
+        cluster.start_gateway(2, store, f"--run-jobs={not old_runs}")
+        cluster.wait_until_ready()
+        old, bulk = Client(cluster.url), calls.connect(cluster.url)
+        for name, worker in {"a": "Mendable", "b": "Yielding"}.items():
+            stage = {"name": "s", "worker": f"mendable:{worker}", "env": {"TOKEN": "x"}, "delivery": "at_most_once"}
+            cluster.deploy(manifest(name) | {"stages": [stage]})
+            response = old.result(old.submit({"raise": 1}, f"/{name}"))
+            assert response.body == b"inference internal error" and "leak" not in str(response.headers)
+            batch = calls.finish(bulk, calls.submit(bulk, calls.to_lines([{"raise": 1}], f"/{name}"), f"/{name}"))
+            assert "leak" not in str(calls.download(bulk, batch.error_file_id))
+        assert len(Jobs(cluster).ids("--error=LookupError")) == (0 if old_runs else 2)
