@@ -11,6 +11,7 @@ from kit import ROOT, Sandbox
 _KEYS = json.loads((ROOT / "docs/manifest.schema.json").read_text())["properties"]
 _CHART = ROOT / "configs/helm/mosec"
 _VALUES = yaml.safe_load((_CHART / "values.yaml").read_text())
+_REQUIREMENTS = {"requirements.txt": "", "model/requirements.txt": "", "pyproject.toml": '[project]\nname = "any"'}
 _WORKER = """
 import mosec
 class {}(mosec.Worker):
@@ -31,7 +32,8 @@ def check_yaml(text: str) -> str | None:
         is_complete = {"pipeline", "stages"} <= data.keys()
         text = text if is_complete else json.dumps(_complete(data))
         classes = "".join(_WORKER.format(name) for name in re.findall(r"\bserver:(\w+)", text))
-        for name, content in {"pipeline.yaml": text, "server.py": classes, "requirements.txt": ""}.items():
+        for name, content in {"pipeline.yaml": text, "server.py": classes, **_REQUIREMENTS}.items():
+            (sandbox.directory / name).parent.mkdir(exist_ok=True)
             (sandbox.directory / name).write_text(content)
         done = sandbox.run("mosectl", "deploy", "--list-files", "pipeline.yaml", status=None)
     return done.stderr if done.returncode else None

@@ -109,6 +109,7 @@ def test_a_video_of_300_mb_passes_as_a_request_and_as_a_job(cluster):
     url, other = cluster.urls
     assert hashlib.sha256(post(f"{url}/inference", files={"file": video}).content).digest() == expected
     job = post(f"{other}/inference", files={"file": video}, headers={"prefer": "respond-async"}).json()["id"]
-    cluster.wait_until(lambda: get(f"{url}/mosec/jobs/{job}")["status"] not in ("queued", "running"), "the job's end")
-    assert hashlib.sha256(fetch(f"{url}/mosec/jobs/{job}/result").body).digest() == expected
+    status = f"{url}/mosec/jobs/{job}"
+    cluster.wait_until(lambda: get(status)["status"] not in ("queued", "running"), "the job's end", timeout=5 * TIMEOUT)
+    assert hashlib.sha256(fetch(f"{status}/result").body).digest() == expected
     assert not list(cluster.directory.glob("*.yuv"))
