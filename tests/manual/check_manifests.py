@@ -11,7 +11,8 @@ from kit import ROOT, Sandbox
 _KEYS = json.loads((ROOT / "docs/manifest.schema.json").read_text())["properties"]
 _CHART = ROOT / "configs/helm/mosec"
 _VALUES = yaml.safe_load((_CHART / "values.yaml").read_text())
-_REQUIREMENTS = {"requirements.txt": "", "model/requirements.txt": "", "pyproject.toml": '[project]\nname = "any"'}
+_PROJECT = '[project]\nname = "any"\ndependencies = ["any"]'
+_REQUIREMENTS = {"requirements.txt": "", "model/requirements.txt": "", "pyproject.toml": _PROJECT}
 _WORKER = """
 import mosec
 class {}(mosec.Worker):
