@@ -23,6 +23,7 @@ HOST = {"host": "tools.example.com"}
 HELLO = {"protocolVersion": "2025-06-18", "capabilities": {}, "clientInfo": {"name": "test", "version": "1"}}
 
 
+@pytest.mark.long
 def test_mlflow_scores_requests_and_files(cluster):
     project = copy_app(cluster, "regression")
     cluster.run(sys.executable, "train.py", cwd=project)
