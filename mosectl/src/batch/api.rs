@@ -59,6 +59,10 @@ impl ApiError {
         )
     }
 
+    pub(super) fn is_store_full(&self) -> bool {
+        matches!(self, Self::Rejected { code, .. } if code == "job_store_full")
+    }
+
     pub(super) fn is_busy(&self) -> bool {
         matches!(
             self,

@@ -10,7 +10,7 @@ pub(super) const CHANGED: &str = "the input has changed while this command was r
 
 /// Limits for a part. They bound the memory of this command, and the results that wait in the store of the server.
 const PART_LINES: u64 = 50_000;
-const PART_BYTES: usize = 15 << 20;
+pub(super) const PART_BYTES: usize = 15 << 20;
 const SHOWN_PROBLEMS: usize = 10;
 
 #[derive(Default)]

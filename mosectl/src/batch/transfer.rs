@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 
 use super::api::{Api, ApiError, Batch};
 use super::bar::Bar;
-use super::input::{Input, Part};
+use super::input::{Input, PART_BYTES, Part};
 use super::journal::{Journal, SentPart};
 use super::results;
 use super::retry::Retry;
@@ -78,7 +78,7 @@ impl<'a> Transfer<'a> {
         delete_unused(self.api, self.journal).await?;
         let first = self.journal.state.finished;
         for index in first..self.input.hashes.len().min(first + ACTIVE_PARTS) {
-            self.submit(index).await?;
+            self.submit(index).await.map_err(name_needed_room)?;
         }
         Ok(())
     }
@@ -158,6 +158,17 @@ impl<'a> Transfer<'a> {
     }
 }
 
+/// Even an empty store can be too small, because it holds a part twice while its batch is created.
+fn name_needed_room(error: anyhow::Error) -> anyhow::Error {
+    if !error.downcast_ref().is_some_and(ApiError::is_store_full) {
+        return error;
+    }
+    let mib = 2 * ((PART_BYTES >> 20) + 1);
+    error.context(format!(
+        "the next part of the input needs up to {mib} MiB of the job store"
+    ))
+}
+
 /// Returns why a batch has not started, with the number that the line has in the input.
 fn explain(batch: &Batch, part: &SentPart) -> Invalid {
     let error = &batch.errors["data"][0];
@@ -179,8 +190,7 @@ pub(super) async fn withdraw(api: &Api, journal: &mut Journal) -> Result<()> {
             // The server may have created a batch whose ID has not arrived.
             None => match api.create(&part.file).await {
                 Ok(id) => id,
-                Err(ApiError::Rejected { code, .. }) if code == "job_store_full" => continue,
-                Err(error) if !error.is_temporary() => continue,
+                Err(error) if error.is_store_full() || !error.is_temporary() => continue,
                 Err(error) => return Err(error.into()),
             },
         };

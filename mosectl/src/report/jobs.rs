@@ -1,5 +1,6 @@
 //! The results of `mosectl jobs`.
 
+use mosec_jobs::Status;
 use mosec_jobs::operate::{Action, Answer, ErrorGroup, Item, Kind};
 use serde::Serialize;
 
@@ -187,9 +188,14 @@ fn common_facts(item: &Item) -> [(&'static str, Option<String>); 6] {
 }
 
 fn progress(item: &Item) -> Option<String> {
+    let rest = if item.state == Some(Status::Cancelled) {
+        "failed or cancelled"
+    } else {
+        "failed"
+    };
     let lines = item.lines.map(|it| {
         format!(
-            "{} of {} succeeded, {} failed",
+            "{} of {} succeeded, {} {rest}",
             it.succeeded,
             plural(it.total, "line"),
             it.failed

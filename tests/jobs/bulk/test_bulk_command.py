@@ -71,6 +71,17 @@ def test_a_line_above_the_size_limit_fails_alone(box: Sandbox, url: str) -> None
     assert [line["status"] for line in read(box)] == [200, 413, 200]
 
 
+def test_it_names_the_room_that_it_needs_and_continues_with_a_larger_store(box: Sandbox, tmp_path: Path) -> None:
+    port, store, bodies = free_port(), str(tmp_path / "jobs.db"), ["x" * 100_000] * 7
+    write(box, bodies)
+    with serve(tmp_path, store, port, "--job-store-mib=1") as service:
+        command = box.start_command("mosectl", "batch", f"{service.url}/inference", "in", "out")
+        command.wait_until(lambda: "needs up to 32 MiB" in command.output, "the refusal")
+    with serve(tmp_path, store, port):
+        command.result()
+    assert [line["result"] for line in read(box)] == bodies
+
+
 def test_the_name_of_the_output_cannot_control_the_terminal(box: Sandbox, url: str) -> None:
     ended = box.run("mosectl", "batch", url, "-", "\x1b[31m", input='"fail"', status=5)
     assert "\x1b" not in ended.stdout + ended.stderr

@@ -33,7 +33,8 @@ export interface ErrorGroup {
   example: string;
 }
 
-export function progressOf({ lines, progress }: Item): string | null {
+export function progressOf({ lines, progress, state }: Item): string | null {
   if (!lines) return progress === null ? null : share(progress);
-  return `${count(lines.succeeded)} of ${plural(lines.total, "line")} succeeded, ${count(lines.failed)} failed`;
+  const rest = state === "cancelled" ? "failed or cancelled" : "failed";
+  return `${count(lines.succeeded)} of ${plural(lines.total, "line")} succeeded, ${count(lines.failed)} ${rest}`;
 }
