@@ -13,7 +13,7 @@ from kit import Sandbox, Service, fetch
 
 STAGE = {"worker": "lines:Batches", "max_batch_size": 8}
 ENGINE = f"append_engine('{sys.executable} -m lines {{socket}}', '/inference', max_concurrency=4, jobs=True"
-CALLED_ENGINE = f"Engine('{sys.executable} -m lines {{socket}}', max_concurrency=4)"
+CALLED_ENGINE = f"server.append_engine('{sys.executable} -m lines {{socket}}', None, max_concurrency=4)"
 STATUSES = {"raise": 500, "crash": 500, "device": 500, "hang": 408}
 
 
@@ -43,7 +43,7 @@ def serve(directory: Path, stages: str) -> Service:
     (directory / "broken").touch()
     script = f"""
 from lines import *
-from mosec import Engine, Runtime, Server
+from mosec import Runtime, Server
 if __name__ == "__main__":
     two = dict(num=2, env=[dict(BROKEN="{directory}/" + name) for name in ("broken", "missing")])
     server = Server()
@@ -109,6 +109,7 @@ def test_only_bad_lines_fail_beside_a_broken_node_and_a_bad_canary(
             "device",
             marks=pytest.mark.long,
         ),
+        (f"append_worker(EngineCaller, calls=dict(callee={CALLED_ENGINE}), jobs=True)", "raise"),
     ],
     ids=[
         "later stage",
@@ -120,6 +121,7 @@ def test_only_bad_lines_fail_beside_a_broken_node_and_a_bad_canary(
         "dead engine",
         "called stream",
         "dead callee",
+        "busy callee",
     ],
 )
 def test_only_the_bad_line_fails_in_each_kind_of_stage(tmp_path: Path, stages: str, kind: str) -> None:

@@ -7,7 +7,6 @@ use hyper::http::request::Parts;
 use hyper::upgrade::OnUpgrade;
 use hyper::{HeaderMap, StatusCode, Version};
 use mosec_dispatch::crash_check;
-use mosec_types::ErrorCode;
 
 use super::attempt::Responded;
 use super::exchange::Exchange;
@@ -28,11 +27,6 @@ use crate::request::inbound::Inbound;
 use crate::request::route_settings;
 use crate::routing::route::Route;
 use crate::shared::Shared;
-
-const ENGINE_OVERLOAD: Failure = Failure::Error {
-    code: ErrorCode::QueueFull,
-    may_have_run: true,
-};
 
 pub(super) async fn finish(
     shared: &Arc<Shared>,
@@ -63,7 +57,7 @@ pub(super) async fn finish(
     }
     let headers = responded.response.headers_mut();
     let failure = match status.as_u16() {
-        429 | 503 if route.is_engine() => Some(ENGINE_OVERLOAD),
+        429 | 503 if route.is_engine() => Some(worker_error::ENGINE_OVERLOAD),
         500 if prepared.checks_crash && headers.contains_key(crash_check::RESPONSE_HEADER) => {
             Some(Failure::DeadEngine)
         }

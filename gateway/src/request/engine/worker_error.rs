@@ -19,6 +19,10 @@ const SHARED: HeaderName = HeaderName::from_static("mosec-shared-error");
 pub(super) const EXCEPTION: HeaderName = HeaderName::from_static("mosec-exception");
 /// Maximum size of a text. It may quote the request.
 const MAX_TEXT_BYTES: usize = 1 << 20;
+pub(super) const ENGINE_OVERLOAD: Failure = Failure::Error {
+    code: ErrorCode::QueueFull,
+    may_have_run: true,
+};
 
 /// Returns the error whose text is the body of a response, and removes its header.
 pub(super) fn take_code(response: &mut Response<Incoming>) -> Option<ErrorCode> {
@@ -36,11 +40,13 @@ pub(super) fn take_shared(response: &mut Response<Incoming>) -> Option<Failure> 
     let mark = response.headers_mut().remove(SHARED)?;
     match response.status().as_u16() {
         // The code of such an error says more.
-        502 | 503 if response.headers().contains_key(MOSEC_ERROR) => None,
+        429 | 502 | 503 if response.headers().contains_key(MOSEC_ERROR) => None,
+        429 | 500.. if mark == "busy" => Some(ENGINE_OVERLOAD),
+        _ if mark == "busy" => None,
         408 | 500.. if mark == "engine" => Some(Failure::DeadEngine),
         408 | 500.. => Some(Failure::SharedStep),
         // A step that rejects one input fails all of its requests.
-        _ if mark == "step" => Some(Failure::SharedStep),
+        400.. if mark == "step" => Some(Failure::SharedStep),
         _ => None,
     }
 }

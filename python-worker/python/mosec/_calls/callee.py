@@ -34,6 +34,7 @@ class Callee:
         self.stage: str = description["stage"]
         self._index: int = description["index"]
         self._is_engine = description["kind"] == "engine"
+        self._shares_process = description["kind"] != "batches"
         self._label = timing.label(self._index, self.stage)
         self._may_repeat = may_repeat
         self._link = link
@@ -113,12 +114,18 @@ class Callee:
             self._close(scope, call)
 
     def _record_error(self, scope: Scope, error: CallError) -> None:
-        """The request keeps the mark of a shared error, because `forward` may raise another error instead."""
+        """Finds out whether a neighbor or an overload may have caused an error."""
         error.stage = self.stage
-        # An error of an engine without headers was part of its stream.
-        may_be_crash = error.status in (502, 503) or (self._is_engine and error.status >= 500 and not error.headers)
-        mark = error.headers.pop(SHARED_ERROR, "crash" if may_be_crash else "")
-        scope.state.shared_error = scope.state.shared_error or mark
+        is_from_server = "mosec-error" in error.headers  # and not an `HTTPError` of the callee
+        mark = ""
+        if error.status in ((429,) if is_from_server else (429, 503) if self._is_engine else ()):
+            mark = "busy"
+        elif self._shares_process and is_from_server and error.status in (408, 503):
+            mark = "crash"
+        elif self._is_engine and error.status >= 500 and isinstance(error.detail, dict) and not error.headers:
+            mark = "crash"  # an event in its stream
+        if mark := error.headers.pop(SHARED_ERROR, mark):
+            scope.record_shared_error(mark)
 
     def _check_start(self, scope: Scope) -> None:
         if asyncio.get_running_loop() is not self._link.loop:
@@ -188,7 +195,7 @@ class Callee:
         status, headers = head[2], parse_lines(head[3])
         if self._is_engine:
             if status == 500 and "mosec-crashed" in dict(headers):
-                scope.state.shared_error = "engine"
+                scope.record_shared_error("engine")
             return formats.engine_body(status, headers)
         if scope.timing:
             scope.timing.add(dict(headers).get("server-timing", ""))

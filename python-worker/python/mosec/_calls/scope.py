@@ -11,6 +11,7 @@ from mosec._calls import waiters
 from mosec._calls.link import Call
 from mosec._calls.slots import Slots
 from mosec._calls.timing import Timing
+from mosec._responses.call_encoder import SHARED_ERROR
 from mosec._responses.encoder import ResponseEncoder
 from mosec.context import Context, RequestState
 
@@ -108,6 +109,15 @@ class Scope:
         self.calls[call] = asyncio.current_task()
         if self._request is None:
             self._scopes.ended.add(self)
+
+    def record_shared_error(self, mark: str) -> None:
+        """Marks the response of a job, even if `forward` raises another error or returns a `Response`."""
+        state, request = self.state, self._request
+        if not (request and request.context.job_id) or state.shared_error == "engine":
+            return
+        state.shared_error = mark
+        others = self.timing.headers if self.timing else list
+        request.encoder.late_headers = lambda: [*others(), (SHARED_ERROR, mark)] if state.shared_error else others()
 
     def record_progress(self) -> None:
         """Renews the timeout of this request and of all that wait for the current task, as if they had yielded."""

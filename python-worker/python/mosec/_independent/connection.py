@@ -129,6 +129,7 @@ class Exchange:
             marker.append(("mosec-exception", quote(failure.for_operators(error))))
         status, headers, body = unpack(payload) if code == RESPONSE else (HTTP_STATUS[code], marker, payload)
         shared = "step" if is_shared else self.state.shared_error
+        self.state.shared_error = ""  # the encoder must not add it again
         if shared and self.context.job_id:
             headers = [*headers, (SHARED_ERROR, shared)]  # the gateway separates these jobs to find the cause
         with self._lock:

@@ -11,7 +11,7 @@ from pathlib import Path
 from socketserver import ThreadingUnixStreamServer
 from typing import Any
 
-from mosec import CallError, Done, Handle, StepWorker, ValidationError, Worker
+from mosec import CallError, Done, Handle, Response, StepWorker, ValidationError, Worker
 
 
 def work(line: dict[str, Any]) -> Any:
@@ -92,7 +92,10 @@ class Relay(Caller):
 
 class EngineCaller(Caller):
     async def forward(self, line: Any) -> Any:
-        return await self.callee(line, path="/inference")
+        try:
+            return json.loads(await self.callee(line, path="/inference"))
+        except CallError:
+            return Response("an error of the caller", 500)
 
 
 class Counted(Worker):
@@ -107,9 +110,10 @@ class Counted(Worker):
 
 
 class Engine(BaseHTTPRequestHandler):
-    """After an error of its device, it responds to everything with 500."""
+    """Its first good request gets 429. After an error of its device, it responds to everything with 500."""
 
     is_dead = False
+    is_busy = True
 
     def do_GET(self, status: int = 200) -> None:
         self.wfile.write(b"HTTP/1.1 %d X\r\ncontent-length: 2\r\n\r\n{}" % (500 if Engine.is_dead else status))
@@ -121,7 +125,8 @@ class Engine(BaseHTTPRequestHandler):
             Engine.is_dead |= isinstance(error, RuntimeError)
             self.do_GET(500)
         else:
-            self.do_GET()
+            was_busy, Engine.is_busy = Engine.is_busy, False
+            self.do_GET(429 if was_busy else 200)
 
 
 if __name__ == "__main__":
