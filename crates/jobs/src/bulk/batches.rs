@@ -254,44 +254,43 @@ impl Store {
         tx.commit().await?;
         Ok(batch)
     }
+}
 
-    /// Publishes the files of a batch that has neither parts nor jobs left.
-    pub(super) async fn finish_batch(&self, batch: &Batch) -> Result<()> {
-        let mut tx = self.db().write().await?;
-        // An operator may have discarded it since it was read.
-        let Some(batch) = find(&mut tx, &batch.id, &batch.owner).await? else {
-            return Ok(());
-        };
-        let (now, kept_until) = (tx.now(), tx.now().saturating_add(batch.request.keep_ms));
-        let sql = "UPDATE mosec_batches SET finished = $2, kept_until = $3 WHERE id = $1 AND finished IS NULL RETURNING reserved_bytes, routes";
-        let Some(row) = tx.query(sql, params![&batch.id, now, kept_until]).await?.pop() else {
-            return Ok(());
-        };
-        counters::add_bytes(&mut tx, &batch.owner, -row.int(0));
-        mark_mended(&mut tx, &batch).await?;
-        if batch.failed == 0 || batch.ending == Some(Ending::Cancelled) {
-            let mut routes = Routes::from_stored(&row.text(1));
-            routes.clear_heads();
-            tx.query(
-                "UPDATE mosec_batches SET routes = $2 WHERE id = $1",
-                params![&batch.id, encode(&routes)],
-            )
-            .await?;
-        }
-        for ((file, lines), kind) in batch.files().into_iter().zip(["output", "error"]) {
-            match lines {
-                0 => files::discard(&mut tx, file).await?,
-                _ => files::publish(&mut tx, file, &format!("{}_{kind}.jsonl", batch.id), kept_until).await?,
-            }
-        }
-        // A cancellation may have arrived since `batch` was read.
-        if let Some(url) = &batch.request.webhook
-            && let Some(finished) = find(&mut tx, &batch.id, &batch.owner).await?
-        {
-            webhooks::add_for_batch(&mut tx, &batch.id, url, finished.status()).await?;
-        }
-        tx.commit().await
+/// Publishes the files of a batch that has neither parts nor jobs left, and commits.
+pub(super) async fn finish(mut tx: Tx, batch: &Batch) -> Result<()> {
+    // An operator may have discarded it since it was read.
+    let Some(batch) = find(&mut tx, &batch.id, &batch.owner).await? else {
+        return Ok(());
+    };
+    let (now, kept_until) = (tx.now(), tx.now().saturating_add(batch.request.keep_ms));
+    let sql = "UPDATE mosec_batches SET finished = $2, kept_until = $3 WHERE id = $1 AND finished IS NULL RETURNING reserved_bytes, routes";
+    let Some(row) = tx.query(sql, params![&batch.id, now, kept_until]).await?.pop() else {
+        return Ok(());
+    };
+    counters::add_bytes(&mut tx, &batch.owner, -row.int(0));
+    mark_mended(&mut tx, &batch).await?;
+    if batch.failed == 0 || batch.ending == Some(Ending::Cancelled) {
+        let mut routes = Routes::from_stored(&row.text(1));
+        routes.clear_heads();
+        tx.query(
+            "UPDATE mosec_batches SET routes = $2 WHERE id = $1",
+            params![&batch.id, encode(&routes)],
+        )
+        .await?;
     }
+    for ((file, lines), kind) in batch.files().into_iter().zip(["output", "error"]) {
+        match lines {
+            0 => files::discard(&mut tx, file).await?,
+            _ => files::publish(&mut tx, file, &format!("{}_{kind}.jsonl", batch.id), kept_until).await?,
+        }
+    }
+    // A cancellation may have arrived since `batch` was read.
+    if let Some(url) = &batch.request.webhook
+        && let Some(finished) = find(&mut tx, &batch.id, &batch.owner).await?
+    {
+        webhooks::add_for_batch(&mut tx, &batch.id, url, finished.status()).await?;
+    }
+    tx.commit().await
 }
 
 /// If all lines of a retry have succeeded, notes it in the batches that they came from, which may outlast the retry.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::task::spawn_blocking;
 
-use super::batches::{Batch, Ending};
+use super::batches::{self, Batch, Ending};
 use super::exceptions::{self, Exceptions};
 use super::files;
 use super::output::{self, FindRequestId};
@@ -93,7 +93,9 @@ impl Pump {
         match batch.ending {
             None if now >= batch.expires => drop(self.store.stop_batch(id, owner, &Ending::Expired).await?),
             None if batch.started.is_none() => return Ok(Progress::CaughtUp),
-            _ if batch.unfed() == 0 && batch.written == batch.fed => self.store.finish_batch(batch).await?,
+            _ if batch.unfed() == 0 && batch.written == batch.fed => {
+                batches::finish(self.store.db().write().await?, batch).await?
+            }
             // Transactions for single results would hold up the claims of the last lines.
             None if batch.unfed() == 0 && finished < batch.fed && finished < batch.written + FEW_LINES => {
                 return Ok(Progress::None);
@@ -202,9 +204,12 @@ impl Pump {
             return Ok(Progress::None);
         }
         lines::delete(&mut tx, &batch.id, batch.written + count - 1).await?;
-        tx.commit().await?;
-        if batch.unfed() == 0 && batch.written + count == batch.fed {
-            self.store.finish_batch(batch).await?;
+        match batch.unfed() == 0 && batch.written + count == batch.fed {
+            true => {
+                tx.write_counters().await?;
+                batches::finish(tx, batch).await?;
+            }
+            false => tx.commit().await?,
         }
         Ok(if is_large {
             Progress::HasMore

@@ -53,3 +53,19 @@ impl Activity {
         self.calm_probes >= MIN_CALM_PROBES
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_of_the_server_continues_only_briefly() {
+        let now = Instant::now();
+        let activity = Activity {
+            clock: Some((7000, now)),
+            ..Activity::default()
+        };
+        assert_eq!(activity.server_time(now + Duration::from_millis(500)), Some(7500));
+        assert_eq!(activity.server_time(now + CLOCK_AGE), None);
+    }
+}

@@ -117,7 +117,9 @@ impl Tx {
         Ok(())
     }
 
-    async fn write_counters(&mut self) -> Result<()> {
+    /// Lets the following queries see the changes of the counters.
+    pub(crate) async fn write_counters(&mut self) -> Result<()> {
+        self.stored.clear();
         let mut changes = std::mem::take(&mut self.changes);
         changes.retain(|_, change| *change != 0);
         let rows = changes

@@ -48,13 +48,16 @@ pub(super) async fn run(shared: Arc<Shared>) {
 }
 
 async fn keep_leases(shared: &Shared, silence: &mut Silence, tick: Duration) -> Result<()> {
-    if shared.holds.is_empty()
-        && shared
-            .db
-            .read("SELECT id FROM mosec_runners LIMIT 1", params![])
-            .await?
-            .is_empty()
-    {
+    let has_claimed = || {
+        shared
+            .last_claim
+            .lock()
+            .is_some_and(|time| time.elapsed() < ACTIVE)
+    };
+    // Without jobs, the own lease needs no write until it is given up. The next claim renews it.
+    let own = if has_claimed() { shared.runner } else { 0 };
+    let others = "SELECT id FROM mosec_runners WHERE id <> $1 LIMIT 1";
+    if shared.holds.is_empty() && shared.db.read(others, params![own]).await?.is_empty() {
         return Ok(());
     }
     let mut tx = shared.db.write().await?;
@@ -68,11 +71,7 @@ async fn keep_leases(shared: &Shared, silence: &mut Silence, tick: Duration) -> 
     }
     let has_work = !returned.is_empty();
     end::requeue(&mut tx, returned).await?;
-    let is_active = !shared.holds.is_empty()
-        || shared
-            .last_claim
-            .lock()
-            .is_some_and(|time| time.elapsed() < ACTIVE);
+    let is_active = !shared.holds.is_empty() || has_claimed();
     if is_active {
         shared.renew_lease(&mut tx).await?;
     } else {

@@ -412,7 +412,7 @@ impl Lane {
     fn handle_write(&mut self, bytes: usize) {
         self.bytes -= bytes;
         // The store may have refused a claim because this job still counted as running.
-        self.may_have_work = true;
+        self.may_have_work |= self.woken_at.elapsed() < BACKLOG_MEMORY;
     }
 }
 
