@@ -121,6 +121,8 @@ pub(super) struct Blame<T> {
     last_failure: Option<(Instant, Revision)>,
     /// Recent jobs that have failed for good without a witness.
     unwitnessed: u32,
+    /// The latest batches that have outlasted a wait. Their next block of bad lines gets only the short one.
+    bad_batches: Vec<String>,
 }
 
 impl<T> Blame<T> {
@@ -135,6 +137,7 @@ impl<T> Blame<T> {
             dead_engine: None,
             last_failure: None,
             unwitnessed: 0,
+            bad_batches: Vec::new(),
         }
     }
 
@@ -203,6 +206,10 @@ impl<T> Blame<T> {
         if !is_hopeless && (record.failures < MAX_FAILURES || needs_isolation) {
             return Some(record);
         }
+        if is_hopeless && is_overdue && !self.is_bad_batch(run) {
+            self.bad_batches.splice(..0, run.batch.map(str::to_owned));
+            self.bad_batches.truncate(MAX_BATCHES);
+        }
         if is_overdue || is_hopeless {
             self.unwitnessed = (self.unwitnessed + 1).min(2 * HOPELESS);
         }
@@ -221,6 +228,7 @@ impl<T> Blame<T> {
             .filter(|it| it.batch.as_deref() == run.batch)
         {
             Some(it) if it.revision < run.revision => History::BeforeUpdate,
+            _ if self.is_bad_batch(run) => History::Nothing,
             Some(it) if run.batch.is_none() && run.started > it.time.end + IDLE_TIME + run.waited => {
                 History::SimilarWork
             }
@@ -352,6 +360,10 @@ impl<T> Blame<T> {
     /// Returns the strictest limit of the running repeats.
     fn group_size(&self) -> usize {
         GROUP_SIZES[self.repeats.iter().rposition(|&count| count > 0).unwrap_or(0)]
+    }
+
+    fn is_bad_batch(&self, run: Run) -> bool {
+        self.bad_batches.iter().any(|it| run.batch == Some(it))
     }
 
     fn has_success_since(&self, time: Instant) -> bool {

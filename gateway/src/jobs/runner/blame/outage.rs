@@ -12,6 +12,9 @@ const MAX_WAIT: Duration = Duration::from_secs(30);
 const MAX_OUTAGE: Duration = Duration::from_secs(300);
 /// Longest pause between two suspects that run without a witness on a broken service. Only they may notice its repair.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
+/// Limits for the whole delay if only failed jobs suggest a broken service, because they may be a block of bad lines.
+const DELAY_PER_SUSPECT: Duration = Duration::from_secs(5);
+const MAX_DELAY: Duration = Duration::from_secs(1800);
 /// Failed jobs or requests in a row that can show a broken service.
 const MIN_STREAK: usize = 5;
 /// They do if the usual bad inputs would cause them with less than this probability.
@@ -88,11 +91,9 @@ impl Outage {
     pub(super) fn record_success(&mut self, started: Instant, now: Instant) -> usize {
         let mut old = std::mem::replace(self, Self::new(now));
         self.streak = old.streak.extract_if(.., |at| *at > started).collect();
-        self.history = old.history.min(if self.streak.is_empty() {
-            History::SimilarWork
-        } else {
-            History::SameWork
-        });
+        if !self.streak.is_empty() {
+            self.history = old.history.min(History::SameWork);
+        }
         old.streak.len()
     }
 
@@ -113,7 +114,11 @@ impl Outage {
             clients.are_like_jobs && clients.successes > 0 && *changed > self.since + CLIENT_DELAY;
         let streak = self.streak.len();
         let jobs_fail = streak >= MIN_STREAK && bad_share.min(MAX_BAD_SHARE).powf(streak as f64) < CHANCE;
-        let is_broken = clients_fail || jobs_fail && self.history >= History::SameWork && !clients_succeed;
+        let max_delay = suspects.map_or(MAX_DELAY, |it| MAX_DELAY.min(DELAY_PER_SUSPECT * it as u32));
+        let is_patient =
+            self.history == History::SameWork && now < self.since + max_delay && !self.is_overdue;
+        let is_broken = clients_fail
+            || jobs_fail && !clients_succeed && (is_patient || self.history == History::BeforeUpdate);
 
         let (count, since, max_wait) = match self.trickle {
             Some((count, last)) => (count, last, MAX_PAUSE),
@@ -125,7 +130,8 @@ impl Outage {
             None => max_wait,
         };
         let is_due = now >= since + wait;
-        self.is_overdue = !is_broken && (self.is_overdue || is_due);
+        self.is_overdue = !is_broken
+            && (self.is_overdue || is_due || self.trickle.is_some() && now >= self.since + max_delay);
         if self.is_overdue {
             Overdue::All
         } else if is_due {

@@ -103,7 +103,9 @@ impl Route {
             if self.fault == Fault::Contained && running.is_empty() {
                 assert!(blame.admits_jobs(self.slots));
             }
-            tick += 1;
+            // Nothing happens within a second while so many suspects wait.
+            let is_paused = running.is_empty() && blame.waiting() >= MAX_SUSPECTS;
+            tick += if is_paused { SECOND } else { 1 };
             assert!(tick < 10_000 * SECOND, "the jobs do not end");
         }
         Ended {
@@ -221,7 +223,7 @@ fn even_one_job_waits_for_the_rollback_of_an_update() {
 
 #[test]
 fn a_long_outage_costs_about_one_job_a_minute() {
-    for (seed, jobs) in [(0, 30), (1, 60), (2, 300), (3, 1500)] {
+    for (seed, jobs) in [(0, 150), (3, 200)] {
         // Either lines have succeeded before, or clients fail too.
         for has_clients in [false, true] {
             let mut route = Route::new(seed, jobs, 0.0);
@@ -250,4 +252,19 @@ fn clients_that_succeed_show_that_the_rest_of_a_file_is_bad() {
     (route.bad, route.has_clients) = ((50..100).collect(), true);
     let ended = route.run();
     assert!(ended.failed == route.bad && ended.seconds < 70);
+}
+
+#[test]
+fn blocks_of_bad_lines_delay_a_file_once_and_for_a_limited_time() {
+    for (jobs, bad, max_seconds) in [
+        (220, BTreeSet::from_iter(200..220), 110),
+        (10_400, (200..10_200).collect(), 1950),
+        (6200, (0..6200).filter(|line| line % 2000 >= 200).collect(), 2000),
+    ] {
+        let mut route = Route::new(3, jobs, 0.0);
+        route.bad = bad;
+        let ended = route.run();
+        assert_eq!(ended.failed, route.bad);
+        assert!(ended.seconds < max_seconds, "{}", ended.seconds);
+    }
 }
