@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from jobs.failures.rig import SOURCE, Job, Rig, sqlite_is_long
-from kit import Sandbox, Service, fetch
+from kit import Sandbox, Service, fetch, read_metric
 
 STAGE = {"worker": "lines:Batches", "max_batch_size": 8}
 ENGINE = f"append_engine('{sys.executable} -m lines {{socket}}', '/inference', max_concurrency=4, jobs=True"
@@ -217,10 +217,9 @@ def test_outage_beyond_the_wait_costs_single_lines_even_at_a_new_gateway(rig: Ri
     bulk = Bulk(rig, f"{rig.url}/p", 20)
     rig.wait_until(lambda: hits(typo) >= 38, "the first repeats")
     rig.stop("gateway-1")
-    before = hits(typo)
     rig.add_gateway(1)
-    # Each line runs twice and once as a probe. Only one that is given up runs more often.
-    rig.wait_until(lambda: hits(typo) > before + 3 * 19, "the end of the wait")
+    address, metric = rig.admin_addresses["gateway-1"], "mosec_gateway_job_attempts_total"
+    rig.wait_until(lambda: read_metric(address, metric, result="failed", required=False), "the end of the wait")
     typo.unlink()
     rig.wait_until((rig.directory / "out").exists, "the results")
     lines = (rig.directory / "out").read_text().splitlines()

@@ -23,6 +23,8 @@ const MAX_FAILURES: u32 = 4;
 /// Limits for the running jobs during a repeat. Each failure that a neighbor may have caused selects the next one.
 const GROUP_SIZES: [usize; 3] = [usize::MAX, 16, 1];
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
+/// Replaces [`PROBE_PAUSE`] if each suspect has had its probe, or if there is only one.
+const LONG_PROBE_PAUSE: Duration = Duration::from_secs(15);
 /// The weight that the share of bad jobs keeps with each job.
 const KEPT: f64 = 31.0 / 32.0;
 /// Time in which an agent stops a dead engine: three health checks at intervals of 5 s, and one more interval.
@@ -75,7 +77,7 @@ pub(super) struct Record {
     is_overdue: bool,
 }
 
-/// A repeat that only looks for the end of an outage. Its failure does not count, and each job has at most one.
+/// A repeat that only looks for the end of an outage. Its failure does not count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Probe {
     Unused,
@@ -296,13 +298,18 @@ impl<T> Blame<T> {
         overdue == Overdue::All
     }
 
-    /// Picks the newest suspect, because the oldest may have caused the outage. A single one has no use for a witness.
+    /// Picks the newest suspect, because the oldest may have caused the outage. Later, they take turns.
     fn next_probe(&mut self, now: Instant) -> Option<(T, Record)> {
         let (last_failure, _) = self.last_failure?;
-        if self.waiting.len() < 2 || now < last_failure + PROBE_PAUSE {
+        let unused = self.waiting.iter().rposition(|(_, it)| it.probe != Probe::Used);
+        let (index, pause) = match unused {
+            Some(index) if self.waiting.len() > 1 => (index, PROBE_PAUSE),
+            _ if self.waiting.is_empty() || self.has_dead_engine(now) => return None,
+            _ => (0, LONG_PROBE_PAUSE),
+        };
+        if now < last_failure + pause {
             return None;
         }
-        let index = self.waiting.iter().rposition(|(_, it)| it.probe != Probe::Used)?;
         self.waiting[index].1.probe = Probe::Running;
         Some(self.begin_repeat(index))
     }

@@ -10,7 +10,7 @@ const WAIT_PER_SUSPECT: Duration = Duration::from_secs(1);
 const MAX_WAIT: Duration = Duration::from_secs(30);
 /// Replaces [`MAX_WAIT`] if the route has worked. It gives an operator time to roll back.
 const MAX_OUTAGE: Duration = Duration::from_secs(300);
-/// Longest pause between two suspects that run without a witness on a broken service. Only they may notice its repair.
+/// Longest pause between two suspects that run without a witness on a broken service.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 /// Limits for the whole delay if only failed jobs suggest a broken service, because they may be a block of bad lines.
 const DELAY_PER_SUSPECT: Duration = Duration::from_secs(5);
@@ -24,8 +24,10 @@ const MAX_BAD_SHARE: f64 = 0.95;
 const MAX_STREAK: usize = 200;
 /// A client that succeeds earlier in an outage may have begun before it.
 const CLIENT_DELAY: Duration = Duration::from_secs(10);
+/// Wait for each failure of a client, because further ones may follow.
+const NEXT_CLIENT: Duration = Duration::from_secs(5);
 
-/// What has succeeded before an outage.
+/// The work that has succeeded before an outage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum History {
     Nothing,
@@ -109,7 +111,12 @@ impl Outage {
         if before.successes != clients.successes || before.failures > clients.failures {
             (*before, *changed) = (clients, now);
         }
-        let clients_fail = clients.failures - before.failures >= MIN_STREAK as u64;
+        let failures = clients.failures - before.failures;
+        let clients_fail = failures >= MIN_STREAK as u64;
+        if !clients_fail && failures > 0 && now < self.since + NEXT_CLIENT * failures as u32 {
+            self.is_overdue = false;
+            return Overdue::None;
+        }
         let clients_succeed =
             clients.are_like_jobs && clients.successes > 0 && *changed > self.since + CLIENT_DELAY;
         let streak = self.streak.len();

@@ -25,7 +25,7 @@ struct Route {
     is_cluster: bool,
     /// Whether the outage is a revision of its own.
     is_update: bool,
-    /// Whether a client sends a good request in each tick.
+    /// Whether a client sends a good request each second.
     has_clients: bool,
 }
 
@@ -119,8 +119,8 @@ impl Route {
         let requests = if self.has_clients { tick } else { 0 };
         let failures = requests.min(self.outage.end).saturating_sub(self.outage.start);
         Clients {
-            successes: (requests - failures).into(),
-            failures: failures.into(),
+            successes: ((requests - failures) / SECOND).into(),
+            failures: (failures / SECOND).into(),
             are_like_jobs: true,
         }
     }
@@ -266,5 +266,15 @@ fn blocks_of_bad_lines_delay_a_file_once_and_for_a_limited_time() {
         let ended = route.run();
         assert_eq!(ended.failed, route.bad);
         assert!(ended.seconds < max_seconds, "{}", ended.seconds);
+    }
+}
+
+#[test]
+fn few_jobs_outlast_an_outage_that_clients_see_and_notice_its_end() {
+    for jobs in [1, 3, 30] {
+        let mut route = Route::new(2, jobs, 0.0);
+        (route.outage, route.has_clients) = (0..60 * SECOND, true);
+        let ended = route.run();
+        assert!(ended.failed.is_empty() && ended.seconds < 80);
     }
 }
