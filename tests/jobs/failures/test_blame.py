@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import re
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -9,7 +10,7 @@ from typing import Any
 
 import pytest
 from jobs.failures.rig import SOURCE, Job, Rig, sqlite_is_long
-from kit import Sandbox, Service, fetch, read_metric
+from kit import Sandbox, Service, fetch, fetch_text
 
 STAGE = {"worker": "lines:Batches", "max_batch_size": 8}
 ENGINE = f"append_engine('{sys.executable} -m lines {{socket}}', '/inference', max_concurrency=4, jobs=True"
@@ -218,8 +219,8 @@ def test_outage_beyond_the_wait_costs_single_lines_even_at_a_new_gateway(rig: Ri
     rig.wait_until(lambda: hits(typo) >= 38, "the first repeats")
     rig.stop("gateway-1")
     rig.add_gateway(1)
-    address, metric = rig.admin_addresses["gateway-1"], "mosec_gateway_job_attempts_total"
-    rig.wait_until(lambda: read_metric(address, metric, result="failed", required=False), "the end of the wait")
+    url, failure = rig.admin_addresses["gateway-1"] + "/metrics", r'job_attempts_total.*"failed".*} [1-9]'
+    rig.wait_until(lambda: re.search(failure, fetch_text(url)), "the end of the wait")
     typo.unlink()
     rig.wait_until((rig.directory / "out").exists, "the results")
     lines = (rig.directory / "out").read_text().splitlines()
