@@ -147,8 +147,7 @@ impl Agent {
             None => Arena::new(self.config.arena.clone())?,
         };
         if pool.spec.has_large_payloads() {
-            // Workers need the other half for their own copies.
-            arena.allow_large(crate::host::memory_bytes() / 2);
+            arena.allow_large(self.config.large_bytes);
         }
         Ok(pool.arena.get_or_init(|| arena).clone())
     }

@@ -28,6 +28,8 @@ pub struct Config {
     pub devices: Vec<Device>,
     /// Shared memory for payloads: of all pipelines, or of each one if they are isolated.
     pub arena: ArenaConfig,
+    /// Further shared memory for the large payloads of all pipelines. With 0, they use the arena.
+    pub large_bytes: usize,
     /// Time for which requests wait if their stage has no ready replica. After that, they are rejected.
     pub replica_grace: Duration,
     /// Maximum time for a stopping replica to finish its requests. If requests of its pipeline may take longer, it gets
@@ -65,6 +67,8 @@ impl Config {
             service_metrics: ServiceMetricsConfig::default(),
             devices: Vec::new(),
             arena: ArenaConfig::default(),
+            // Workers need the other half for their own copies.
+            large_bytes: crate::host::memory_bytes() / 2,
             replica_grace: Duration::from_secs(5),
             drain_timeout: Duration::from_secs(30),
             // Each start uses a whole processor.

@@ -10,6 +10,7 @@ import pytest
 from jobs.api.client import Client
 from jobs.bulk import calls
 from jobs.conftest import job_store, postgres  # noqa: F401
+from jobs.large import rig
 from jobs.manage.steps import Jobs, fail, manifest
 from kit import Cluster
 
@@ -82,3 +83,19 @@ def test_an_old_gateway_reveals_no_exception(tmp_path: Path, old_runs: bool):
             batch = calls.finish(bulk, calls.submit(bulk, calls.to_lines([{"raise": 1}], f"/{name}"), f"/{name}"))
             assert "leak" not in str(calls.download(bulk, batch.error_file_id))
         assert len(Jobs(cluster).ids("--error=LookupError")) == (0 if old_runs else 2)
+
+
+@pytest.mark.long
+def test_an_old_gateway_neither_gets_a_large_pipeline_nor_serves_a_wrong_result(job_store):  # noqa: F811
+    release, store = builder.install("92b1b640"), f"--job-store={job_store}"
+    with rig.serve(rig.manifest("raw"), store) as cluster:
+        new, data = Client(cluster.url), rig.video()
+        rig.check(new.result(job := new.submit(data, "/raw")), data)
+        cluster.deploy(rig.manifest("raw", limit="64MiB"))
+        cluster.start_gateway(2, store, programs=release)
+        cluster.wait_until_ready()
+        old = Client(cluster.urls[1])
+        assert (old.result(job).status, b"0.4 or later" in old.result(job).body) == (500, True)
+        rig.check(old.result(old.submit(data, "/raw")), data)
+        refusal = cluster.run_mosectl("deploy", rig.SCRIPT, status=1).stderr
+        assert "`max_request_size above 64MiB`, which the build of gateway gateway-2" in refusal

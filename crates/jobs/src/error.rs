@@ -35,7 +35,7 @@ pub enum Error {
 }
 
 impl Error {
-    pub fn unavailable(cause: impl Into<Cause>) -> Self {
+    pub(crate) fn unavailable(cause: impl Into<Cause>) -> Self {
         Self::Unavailable {
             source: Arc::from(cause.into()),
         }
@@ -47,7 +47,7 @@ impl Error {
         }
     }
 
-    pub(crate) fn query(cause: impl Into<Cause>) -> Self {
+    pub fn query(cause: impl Into<Cause>) -> Self {
         Self::Query {
             source: Arc::from(cause.into()),
         }

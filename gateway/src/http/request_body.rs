@@ -37,6 +37,8 @@ pub(crate) const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Memory for the buffer of a body that goes to the disk.
 const SPOOL_BYTES: usize = 2 << 20;
+/// Files may have this many times the size of the bodies in memory, because a cluster may evict a gateway before its disk is full.
+const DISK_PER_MEMORY: u64 = 16;
 
 pub(crate) enum RequestBody {
     /// The client still sends the body, or the gateway has not asked for it yet.
@@ -221,8 +223,11 @@ impl BodyReader<'_> {
             if data.len() > self.max_bytes - spool.size() {
                 return Err(ErrorCode::BodyTooLarge);
             }
+            if Spool::total_bytes() as u64 / DISK_PER_MEMORY > self.config.max_body_bytes {
+                return Err(ErrorCode::BodyMemory);
+            }
             spool.write(&data).await?;
-            tokio::task::yield_now().await;
+            large::give_way().await;
         }
         spool.finish().await
     }

@@ -20,6 +20,8 @@ pub(super) const PREFIX: &str = "/mosec/jobs/";
 pub(super) const LIST: &str = "/mosec/jobs";
 /// Distinguishes the stored error of a job from an error in reading it.
 const STATUS_HEADER: &str = "mosec-job-status";
+/// Memory for the download of a large result: the chunk that is sent, and the next one.
+const DOWNLOAD_BYTES: usize = 2 << 20;
 
 pub(super) async fn handle(shared: &Shared, store: &Store, head: &Parts) -> HttpResponse {
     let (format, owner) = (
@@ -105,7 +107,11 @@ async fn result(shared: &Shared, store: &Store, id: &str, owner: &str, format: E
     };
     let mut response = replay(status, outcome, format);
     if let Some(file @ Payload::File(_)) = body {
-        file_body::set(&mut response, file, ());
+        let mut permit = MemoryPermit::default();
+        if let Err(code) = shared.result_memory.grow(&mut permit, DOWNLOAD_BYTES).await {
+            return Ok(Some(failure::of_code(code, format)));
+        }
+        file_body::set(&mut response, file, permit);
     }
     response
         .headers_mut()

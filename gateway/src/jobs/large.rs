@@ -4,21 +4,24 @@ use std::io;
 
 use bytes::Bytes;
 use mosec_dispatch::Payload;
-use mosec_dispatch::large::{Pieces, THRESHOLD_BYTES};
+use mosec_dispatch::large::Pieces;
 use mosec_jobs::bulk::Upload;
 use mosec_jobs::{Error, Message};
 use ring::digest::{Context, Digest, SHA256};
 
 use crate::routing::route::Route;
 
+/// The limit for a body without a file. If a smaller one is in memory, it gets a row, which gateways of 0.3.0 can read.
+pub(super) const MAX_ROW_BYTES: usize = 64 << 20;
+
 pub(super) fn needs_file(route: &Route, body: &Payload) -> bool {
-    matches!(body, Payload::File(_)) || (route.pipeline.has_large_payloads() && body.len() > THRESHOLD_BYTES)
+    matches!(body, Payload::File(_)) || (route.pipeline.has_large_payloads() && body.len() > MAX_ROW_BYTES)
 }
 
 /// Copies a body to the store, and returns the message that refers to it.
 pub(super) async fn save(mut upload: Upload, head: &Bytes, body: &Payload) -> Result<Message, Error> {
     let mut pieces = Pieces::new(body.clone());
-    while let Some(piece) = pieces.next().await.map_err(Error::unavailable)? {
+    while let Some(piece) = pieces.next().await.map_err(Error::query)? {
         upload.write(&piece).await?;
     }
     upload.into_message(head, body.len()).await

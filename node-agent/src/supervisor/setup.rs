@@ -34,7 +34,14 @@ impl Replica {
                 .map(|logs| Arc::new(logs.open((key, id), &spec.name, &stage.name, &config.node))),
             gpus: placement.map(|at| at.gpus.clone()).unwrap_or_default(),
             // The limit includes the arena, because the kernel counts each of its pages for the process that first writes to it.
-            memory_limit: declared.map(|bytes| bytes.saturating_add(config.arena.max_bytes as u64)),
+            memory_limit: declared.map(|bytes| {
+                let large = if spec.has_large_payloads() {
+                    config.large_bytes.min(2 * mosec_dispatch::large::MAX_BYTES)
+                } else {
+                    0
+                };
+                bytes.saturating_add((config.arena.max_bytes + large) as u64)
+            }),
             drain_timeout: match stage.max_concurrency {
                 Some(_) => spec.drain_time(),
                 None => config.drain_timeout.max(spec.longest_request()),

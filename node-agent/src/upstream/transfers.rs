@@ -28,7 +28,9 @@ pub(super) async fn complete(
     };
     // From the end, so that the other requests keep their positions if one is removed.
     for (item, size) in missing.into_iter().rev() {
-        match fetch(arena, &incoming, item, size).await {
+        let route = pool.spec.route(batch.requests[item as usize].route);
+        let is_new = route.is_some_and(|route| route.first() == Some(batch.stage.stage));
+        match fetch(arena, &incoming, item, size, is_new).await {
             Ok(payload) => batch.requests[item as usize].payload = payload,
             Err(error) if error.kind() == io::ErrorKind::FileTooLarge => {
                 let request = batch.requests.remove(item as usize);
@@ -46,7 +48,13 @@ pub(super) async fn complete(
     }
 }
 
-async fn fetch(arena: &Arena, batch: &IncomingBatch, item: u32, size: usize) -> io::Result<Payload> {
+async fn fetch(
+    arena: &Arena,
+    batch: &IncomingBatch,
+    item: u32,
+    size: usize,
+    is_new: bool,
+) -> io::Result<Payload> {
     let block = match arena.max_large_bytes() {
         // The request was accepted by an earlier revision.
         0 => arena.alloc(size).ok(),
@@ -56,7 +64,10 @@ async fn fetch(arena: &Arena, batch: &IncomingBatch, item: u32, size: usize) -> 
             );
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
         }
-        _ => arena.alloc_large_request(size),
+        // A later stage must not wait for the memory that its own request has at an earlier one.
+        _ => arena
+            .alloc_large_request(size)
+            .or_else(|| (!is_new).then(|| arena.alloc(size).ok())?),
     };
     let mut block = block.ok_or(io::ErrorKind::OutOfMemory)?;
     let mut tunnel = batch

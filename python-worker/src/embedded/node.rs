@@ -73,6 +73,7 @@ impl LocalNode {
         // The gateway in this process stops first, so the agent need not wait for further batches.
         config.quiet_period = Duration::ZERO;
         config.drain_timeout = spec.longest_timeout();
+        config.large_bytes = 0;
         config.arena.max_bytes = config
             .arena
             .max_bytes

@@ -2,10 +2,12 @@
 
 import os
 import signal
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from jobs.api.client import Client
 from jobs.large import rig
+from jobs.large.disk import small_disk
 from jobs.large.rig import LARGE, MIB, SMALL, check, video
 from jobs.manage.steps import Jobs
 from kit import Service
@@ -67,12 +69,39 @@ def test_files_follow_repeated_retried_cancelled_and_deleted_jobs(tmp_path, job_
         wait_for_size(cluster, 0)
 
 
-def test_the_same_script_runs_a_folder_of_videos_alone_and_on_a_cluster(tmp_path):
+@pytest.mark.parametrize("size", [SMALL, pytest.param(LARGE, marks=pytest.mark.long)])
+def test_the_same_script_runs_a_folder_of_videos_alone_and_on_a_cluster(tmp_path, size):
     (folder := tmp_path / "videos").mkdir()
-    (folder / "a.mp4").write_bytes(data := video(LARGE))
+    (folder / "a.mp4").write_bytes(data := video(size))
     with rig.serve(rig.SCRIPT, "--job-store=jobs.db") as cluster, Service(tmp_path, rig.SCRIPT) as alone:
-        check(Client(alone.url).result(Client(alone.url).submit(video(), "/raw")), video())
+        check(Client(alone.url).result(Client(alone.url).submit(data, "/raw")), data)
         check(alone.post("/raw", data), data)
         cluster.mosectl("batch", f"{cluster.url}/typed", folder, tmp_path / "results.jsonl")
         assert [path.read_bytes() == data for path in tmp_path.glob("results*/*.mp4")] == [True]
         wait_for_size(cluster, 0)
+
+
+def test_a_full_disk_of_the_store_refuses_requests_and_results(tmp_path):
+    with rig.serve(
+        rig.manifest("raw"), f"--job-store={tmp_path}/jobs.db", launcher=small_disk(tmp_path, 32)
+    ) as cluster:
+        client = Client(cluster.url)
+        refusal = client.offer(b"", "/raw", {"content-length": str(LARGE), "expect": "100-continue"})
+        job = client.submit(b"x", f"/raw?size={3 * SMALL}")
+        for response in refusal, client.result(job):
+            assert (response.status, b"disk of the job store is full" in response.body) == (503, True)
+        client.delete(job)
+        wait_for_size(cluster, 0)
+        rig.wait_until_clean(cluster)
+
+
+@pytest.mark.long
+def test_the_file_of_a_gateway_that_is_killed_during_a_submission_is_deleted(job_store):
+    with rig.serve(rig.manifest("raw"), f"--job-store={job_store}") as cluster, ThreadPoolExecutor() as pool:
+        response = pool.submit(Client(cluster.url).offer, video(300_000_000), "/raw")
+        cluster.wait_until(lambda: Jobs(cluster)("list")["bytes"] > MIB, "a part of the file")
+        cluster.kill("gateway-1")
+        assert response.exception()
+        cluster.start_gateway(1, f"--job-store={job_store}")
+        cluster.wait_until_ready()
+        cluster.wait_until(lambda: Jobs(cluster)("list")["bytes"] == 0, "an empty store", timeout=120)

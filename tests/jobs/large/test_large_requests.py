@@ -3,13 +3,13 @@
 import contextlib
 import os
 import signal
-import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPConnection
 
 import pytest
 from jobs.api.client import Client
 from jobs.large import rig
+from jobs.large.disk import small_disk
 from jobs.large.rig import LARGE, MIB, SMALL, check, video
 from kit import TIMEOUT, fetch
 
@@ -101,9 +101,7 @@ def test_a_body_past_the_limit_gets_a_true_hint_and_is_not_computed_again(tmp_pa
 
 
 def test_a_full_disk_fails_only_the_bodies_that_do_not_fit(tmp_path):
-    launcher = ["unshare", "-rm", "sh", "-c", 'mount -t tmpfs -o size=52m,mode=700 disk "$0" && exec "$@"', tmp_path]
-    if subprocess.run([*launcher, "true"]).returncode:
-        pytest.skip("needs user namespaces")
+    launcher = small_disk(tmp_path, 52)
     with rig.serve(rig.manifest("raw"), "--job-store=jobs.db", f"--data-dir={tmp_path}", launcher=launcher) as cluster:
         with begin(cluster, "/raw", LARGE, bytes(MIB)) as connection:
             assert connection.getresponse().status == 507

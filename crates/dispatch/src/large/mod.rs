@@ -3,6 +3,7 @@
 //! A batch has a [placeholder](to_placeholder) for a large request, and the agent fetches it with a [`REQUEST_TUNNEL`]. It sends
 //! a large result through a [`RESULT_TUNNEL`], and then a response without a payload.
 
+pub(crate) mod pace;
 mod spool;
 
 use std::io;
@@ -13,6 +14,7 @@ use mosec_types::spec::MAX_CLUSTER_REQUEST_BYTES;
 use mosec_wire::{Item, Payload};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
+pub use self::pace::give_way;
 pub use self::spool::Spool;
 
 /// In a pipeline with large payloads, those above this size are large. It limits the memory of a request in a gateway.
@@ -80,7 +82,7 @@ impl Pieces {
             };
             self.offset += self.buffer.len();
         }
-        tokio::task::yield_now().await;
+        give_way().await;
         Ok(Some(self.buffer.split_to(self.buffer.len().min(PIECE_BYTES))))
     }
 
@@ -95,7 +97,7 @@ impl Pieces {
 
 /// Reads the next piece of a payload of which `missing` bytes have not arrived yet.
 pub async fn read_piece(reader: &mut (impl AsyncRead + Unpin), missing: usize) -> io::Result<Vec<u8>> {
-    tokio::task::yield_now().await;
+    give_way().await;
     let mut piece = vec![0; missing.min(PIECE_BYTES)];
     reader.read_exact(&mut piece).await?;
     Ok(piece)

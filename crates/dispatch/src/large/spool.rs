@@ -5,6 +5,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use bytes::Bytes;
 use mosec_types::ErrorCode;
@@ -18,6 +19,8 @@ use super::THRESHOLD_BYTES;
 const BLOCK_BYTES: usize = 1 << 20;
 /// Space that stays free, because the job store and the saved topology may be on the same disk.
 const RESERVE_BYTES: u64 = 32 << 20;
+
+static TOTAL_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 /// A payload that is arriving. It moves to the disk as soon as it is known to be large.
 pub struct Spool {
@@ -36,6 +39,11 @@ impl Spool {
             buffer: Vec::with_capacity(if dir.is_some() { 0 } else { expected }),
             written: TempFile::default(),
         }
+    }
+
+    /// Returns the size of all files of this process.
+    pub fn total_bytes() -> usize {
+        TOTAL_BYTES.load(Relaxed)
     }
 
     pub fn size(&self) -> usize {
@@ -97,6 +105,7 @@ impl TempFile {
             return Err(io::ErrorKind::StorageFull.into());
         }
         self.size += data.len();
+        TOTAL_BYTES.fetch_add(data.len(), Relaxed);
         file.write_all(data)
     }
 }
@@ -119,6 +128,7 @@ impl PayloadFile for TempFile {
 
 impl Drop for TempFile {
     fn drop(&mut self) {
+        TOTAL_BYTES.fetch_sub(self.size, Relaxed);
         // Closing the file frees all its pages, which would delay other requests.
         if let (Some(file), Ok(runtime)) = (self.file.take(), tokio::runtime::Handle::try_current()) {
             runtime.spawn_blocking(move || drop(file));

@@ -37,6 +37,8 @@ pub(crate) struct Link {
 #[derive(Default)]
 struct Batches {
     last_number: u64,
+    /// `last_number` at the last check for expired requests.
+    checked_number: u64,
     open: HashMap<u64, OpenBatch>,
     is_closed: bool,
 }
@@ -185,6 +187,10 @@ impl Link {
         let (mut expired, mut frames) = (Vec::new(), Vec::new());
         {
             let mut batches = self.batches.lock();
+            if batches.checked_number != batches.last_number {
+                batches.checked_number = batches.last_number;
+                large::pace::record_batches();
+            }
             for (&number, batch) in &mut batches.open {
                 let mut cancelled = Vec::new();
                 let mut is_wanted = false;

@@ -18,8 +18,6 @@ use crate::jobs::{failure, large, message};
 use crate::routing::route::Route;
 use crate::shared::Shared;
 
-/// The limit for a result that cannot have a file.
-const MAX_ROW_BYTES: usize = 64 << 20;
 /// Pause before a result is copied again during an outage of the store.
 const STORE_PAUSE: Duration = Duration::from_secs(1);
 
@@ -34,7 +32,11 @@ pub(super) async fn collect(
 ) -> Result<Reply, HttpResponse> {
     let response = &mut reply.response;
     let has_files = route.pipeline.has_large_payloads() && claim.batch.is_none();
-    let limit = if has_files { MAX_BYTES } else { MAX_ROW_BYTES };
+    let limit = if has_files {
+        MAX_BYTES
+    } else {
+        large::MAX_ROW_BYTES
+    };
     let body = match response.extensions_mut().remove::<Payload>() {
         Some(file) if has_files => file,
         _ => {
@@ -75,6 +77,11 @@ pub(super) async fn collect(
                 return Ok(reply);
             }
             Err(error @ Error::DiskFull { .. }) => return Err(failure::of_store(shared, &error, format)),
+            // This copy of the result may be unreadable, so the job needs another attempt.
+            Err(error @ Error::Query { .. }) => {
+                failure::log(shared, &error);
+                return Ok(interrupted(ErrorCode::ReplicaLost, format));
+            }
             Err(error) => failure::log(shared, &error),
         }
         tokio::time::sleep(STORE_PAUSE).await;

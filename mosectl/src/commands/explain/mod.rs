@@ -219,7 +219,7 @@ fn fix(code: ErrorCode) -> &'static str {
         }
         ErrorCode::BodyTooLarge => "increase max_request_size, up to 1 GiB on a cluster",
         ErrorCode::Internal => "report it with the logs of the gateway and the agent",
-        ErrorCode::ArenaFull => "increase the agent's --arena-mib",
+        ErrorCode::ArenaFull => "increase the agent's --arena-mib, or its memory for large files",
         ErrorCode::DiskFull => "give the gateway a --data-dir with more free space",
         ErrorCode::BodyMemory => "send fewer large requests at the same time, or add gateways",
         ErrorCode::UploadLimit => {
