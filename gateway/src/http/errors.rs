@@ -169,6 +169,10 @@ impl RequestError {
         let may_have_run = was_queued && route.needed_stages.len() > 1;
         if is_oversize {
             response.extensions_mut().insert(OversizeResult);
+            if format != ErrorFormat::Text {
+                *response.body_mut() =
+                    Bytes::from(format!("{}: {}", large::TOO_LARGE, hint::RESULT_SIZE)).into();
+            }
         }
         if is_oversize || (was_queued && code == ErrorCode::BodyTooLarge) {
             hint::add(&mut response, hint::RESULT_SIZE);

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from jobs.api.client import Client
 from jobs.large import rig
-from jobs.large.disk import small_disk
+from jobs.large.disk import filled, small_disk
 from jobs.large.rig import LARGE, MIB, SMALL, check, video
 from jobs.manage.steps import Jobs
 from kit import Service
@@ -81,17 +81,16 @@ def test_the_same_script_runs_a_folder_of_videos_alone_and_on_a_cluster(tmp_path
         wait_for_size(cluster, 0)
 
 
-def test_a_full_disk_of_the_store_refuses_requests_and_results(tmp_path):
-    with rig.serve(
-        rig.manifest("raw"), f"--job-store={tmp_path}/jobs.db", launcher=small_disk(tmp_path, 32)
-    ) as cluster:
+def test_a_full_disk_of_the_store_refuses_requests_and_delays_results(tmp_path):
+    with rig.serve(rig.manifest("raw"), f"--job-store={tmp_path}/jobs.db", launcher=small_disk(tmp_path)) as cluster:
         client = Client(cluster.url)
-        refusal = client.offer(b"", "/raw", {"content-length": str(LARGE), "expect": "100-continue"})
-        job = client.submit(b"x", f"/raw?size={3 * SMALL}")
-        for response in refusal, client.result(job):
-            assert (response.status, b"disk of the job store is full" in response.body) == (503, True)
-        client.delete(job)
-        wait_for_size(cluster, 0)
+        with filled(cluster, tmp_path, free_mib=23):
+            job = client.submit(b"x", f"/raw?size={SMALL}")
+            cluster.wait_until(lambda: "disk of the job store is full" in cluster.daemons["gateway-1"].output, "a log")
+            refusal = client.offer(b"", "/raw", {"content-length": str(SMALL), "expect": "100-continue"})
+            assert (refusal.status, b"disk of the job store is full" in refusal.body) == (503, True)
+        check(client.result(job), bytes(SMALL))
+        wait_for_size(cluster, SMALL)
         rig.wait_until_clean(cluster)
 
 

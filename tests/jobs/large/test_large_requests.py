@@ -9,7 +9,7 @@ from http.client import HTTPConnection
 import pytest
 from jobs.api.client import Client
 from jobs.large import rig
-from jobs.large.disk import small_disk
+from jobs.large.disk import filled, small_disk
 from jobs.large.rig import LARGE, MIB, SMALL, check, video
 from kit import TIMEOUT, fetch
 
@@ -101,13 +101,17 @@ def test_a_body_past_the_limit_gets_a_true_hint_and_is_not_computed_again(tmp_pa
 
 
 def test_a_full_disk_fails_only_the_bodies_that_do_not_fit(tmp_path):
-    launcher = small_disk(tmp_path, 52)
+    launcher = small_disk(tmp_path)
     with rig.serve(rig.manifest("raw"), "--job-store=jobs.db", f"--data-dir={tmp_path}", launcher=launcher) as cluster:
         with begin(cluster, "/raw", LARGE, bytes(MIB)) as connection:
             assert connection.getresponse().status == 507
-        client, path = Client(cluster.url), f"/raw?size={3 * SMALL}"
-        for response in client.fetch(path, b"x"), client.result(client.submit(b"x", path)):
+        client, path, gateway = Client(cluster.url), f"/raw?size={SMALL}", cluster.daemons["gateway-1"]
+        with filled(cluster, tmp_path, free_mib=4):
+            response = client.fetch(path, b"x")
             assert (response.status, "--data-dir" in response.headers["mosec-hint"]) == (507, True)
+            job = client.submit(b"x", path)
+            cluster.wait_until(lambda: gateway.output.count("cannot store a large body") > 2, "a try of the job")
+        check(client.result(job), bytes(SMALL))
         rig.wait_until_clean(cluster)
         check(client.fetch("/raw", video()), video())
 

@@ -29,8 +29,8 @@ impl Store {
             .map(Some)
     }
 
-    pub async fn upload_result(&self, owner: &str) -> Result<Upload> {
-        self.begin_upload(owner, 0, Content::Result).await
+    pub async fn upload_result(&self, owner: &str, bytes: u64) -> Result<Upload> {
+        self.begin_upload(owner, bytes, Content::Result).await
     }
 
     /// Returns the head and the body of a message, which may refer to a file.

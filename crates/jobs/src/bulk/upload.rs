@@ -69,7 +69,10 @@ impl Store {
         content: Content,
     ) -> Result<Upload> {
         let mut tx = self.db().write().await?;
-        if content != Content::Result {
+        if content == Content::Result {
+            // The check doubles the size for the log, which holds only a few chunks.
+            self.check_disk(&mut tx, expected_bytes / 2).await?;
+        } else {
             self.check_quota(&mut tx, owner, expected_bytes, false).await?;
         }
         let expires = content.expiry(&tx);

@@ -18,7 +18,7 @@ use crate::jobs::{failure, large, message};
 use crate::routing::route::Route;
 use crate::shared::Shared;
 
-/// Pause before a result is copied again during an outage of the store.
+/// Pause before a result is copied again while the store is unavailable or its disk is full.
 const STORE_PAUSE: Duration = Duration::from_secs(1);
 
 /// Returns a reply for [`message::encode_response`], or the final response if the gateway refuses the result.
@@ -48,14 +48,9 @@ pub(super) async fn collect(
         }
     };
     if body.len() > limit || response.extensions().get::<OversizeResult>().is_some() {
-        let (limit, remedy) = match (has_files, &claim.batch) {
-            (true, _) => ("1 GiB", ""),
-            (_, Some(_)) => ("64 MiB", ""),
-            (_, None) => ("64 MiB", ", or set `max_request_size` above 64MiB"),
-        };
-        let text = format!(
-            "the result exceeds the limit of {limit} for jobs: store it elsewhere, and return its URL{remedy}"
-        );
+        // An update may have moved the job to a revision with the other limit.
+        let text = "the result exceeds the limit of 64 MiB for jobs, or 1 GiB for single jobs if `max_request_size` is \
+            above 64MiB: store it elsewhere, and return its URL";
         return Err(failure::respond(
             StatusCode::INTERNAL_SERVER_ERROR,
             "result_too_large",
@@ -70,13 +65,19 @@ pub(super) async fn collect(
     *response.body_mut() = Bytes::new().into();
     let head = message::encode_response_head(response.headers_mut());
     loop {
-        let save = async { large::save(store.upload_result(&claim.owner).await?, &head, &body).await };
+        let save = async {
+            large::save(
+                store.upload_result(&claim.owner, body.len() as u64).await?,
+                &head,
+                &body,
+            )
+            .await
+        };
         match Box::pin(save).await {
             Ok(message) => {
                 response.extensions_mut().insert(message);
                 return Ok(reply);
             }
-            Err(error @ Error::DiskFull { .. }) => return Err(failure::of_store(shared, &error, format)),
             // This copy of the result may be unreadable, so the job needs another attempt.
             Err(error @ Error::Query { .. }) => {
                 failure::log(shared, &error);

@@ -38,6 +38,8 @@ pub(super) fn decide(failure: Failure, pauses: u32, attempt: u32, max_attempts: 
             Decision::Requeue(Retry::NotStarted)
         }
         ErrorCode::QueueFull if !may_have_run => Decision::Requeue(Retry::NotStarted),
+        // The job is not at fault, but each try runs it again, so the pauses grow to eight minutes.
+        ErrorCode::DiskFull if max_attempts > 1 => Decision::SendAfter(FIRST_PAUSE * (1 << pauses.min(10))),
         // The job itself may cause these, for example with too many calls.
         ErrorCode::QueueFull | ErrorCode::BodyMemory if pauses < MAX_PAUSES => {
             Decision::SendAfter(FIRST_PAUSE * (1 << pauses))
@@ -45,7 +47,6 @@ pub(super) fn decide(failure: Failure, pauses: u32, attempt: u32, max_attempts: 
         ErrorCode::QueueFull
         | ErrorCode::BodyMemory
         | ErrorCode::ArenaFull
-        | ErrorCode::DiskFull
         | ErrorCode::ReplicaLost
         | ErrorCode::WorkerCrashed => next_attempt,
         _ => Decision::Fail,
