@@ -9,13 +9,11 @@ use mosec_jobs::bulk::Upload;
 use mosec_jobs::{Error, Message};
 use ring::digest::{Context, Digest, SHA256};
 
-use crate::routing::route::Route;
-
 /// The limit for a body without a file. If a smaller one is in memory, it gets a row, which gateways of 0.3.0 can read.
 pub(super) const MAX_ROW_BYTES: usize = 64 << 20;
 
-pub(super) fn needs_file(route: &Route, body: &Payload) -> bool {
-    matches!(body, Payload::File(_)) || (route.pipeline.has_large_payloads() && body.len() > MAX_ROW_BYTES)
+pub(super) fn needs_file(body: &Payload) -> bool {
+    matches!(body, Payload::File(_)) || body.len() > MAX_ROW_BYTES
 }
 
 /// Copies a body to the store, and returns the message that refers to it.

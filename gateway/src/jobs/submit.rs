@@ -109,7 +109,7 @@ async fn store(
     };
     let submit = async {
         let store = store.get().await?;
-        if large::needs_file(route, body) {
+        if large::needs_file(body) {
             job.request = match store.upload_request(&job, body.len() as u64).await? {
                 Some(upload) => Box::pin(large::save(upload, &job.request.head, body)).await?,
                 None => Message::omitted(),

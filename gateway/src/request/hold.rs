@@ -70,7 +70,7 @@ async fn hold(
     // Hyper notices a disconnect only after the body. An engine accepts bodies of any size, so large ones stay with the client.
     if !route.is_engine() || request.body.length().is_some_and(|bytes| bytes <= limit) {
         let limit = max_bytes(route, has_coding && shared.compressor.is_some());
-        let dir = large::spool_dir(shared, route, &request.head.headers);
+        let dir = large::spool_dir(shared, route, request);
         store_early(shared, request, limit, dir).await?;
     }
     let (body, mut memory) = (request.body.bytes(), MemoryPermit::default());

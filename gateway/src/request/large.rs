@@ -8,6 +8,8 @@ use mosec_dispatch::Payload;
 use mosec_dispatch::large::Pieces;
 use mosec_types::ErrorCode;
 
+use super::inbound::Inbound;
+use crate::http::request_body::RequestBody;
 use crate::limits::body_memory::MemoryPermit;
 use crate::routing::route::Route;
 use crate::shared::Shared;
@@ -23,9 +25,11 @@ const FILE_TYPES: [&str; 5] = [
 
 /// Returns the directory for the body of a request, unless the body must be in memory.
 #[inline]
-pub(super) fn spool_dir<'a>(shared: &'a Shared, route: &Route, headers: &HeaderMap) -> Option<&'a Path> {
+pub(super) fn spool_dir<'a>(shared: &'a Shared, route: &Route, request: &Inbound) -> Option<&'a Path> {
     let dir = shared.config.spool_dir.as_deref();
-    dir.filter(|_| route.pipeline.has_large_payloads() && !needs_content(shared, route, headers))
+    // A revision with a higher limit may have accepted the file.
+    let is_allowed = route.pipeline.has_large_payloads() || matches!(request.body, RequestBody::File(_));
+    dir.filter(|_| is_allowed && !needs_content(shared, route, &request.head.headers))
 }
 
 fn needs_content(shared: &Shared, route: &Route, headers: &HeaderMap) -> bool {

@@ -43,7 +43,7 @@ pub(super) async fn receive_body(
             })
     };
     let limit = max_bytes(route, coding.is_some());
-    let dir = large::spool_dir(shared, route, &request.head.headers);
+    let dir = large::spool_dir(shared, route, request);
     let mut body = match read(shared, request, limit, dir, &mut memory, check_admission).await? {
         Payload::Bytes(body) => body,
         file => return Ok(file),
@@ -62,7 +62,7 @@ pub(crate) async fn receive_job(
 ) -> Result<Payload, ErrorCode> {
     let coding = ContentCoding::of_request(&request.head.headers).transpose();
     let coding = coding.filter(|_| shared.compressor.is_some() && !route.is_engine());
-    let dir = large::spool_dir(shared, route, &request.head.headers);
+    let dir = large::spool_dir(shared, route, request);
     let body = store_early(shared, request, max_bytes(route, coding.is_some()), dir).await?;
     let Some(coding) = coding.transpose()? else {
         return Ok(body);

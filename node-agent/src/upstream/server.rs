@@ -218,7 +218,7 @@ fn handle_batch(
         pool.as_ref()
             .map_or(Duration::ZERO, |pool| pool.spec.declared_timeout(route))
     };
-    let has_tunnels = pool.as_ref().is_ok_and(|pool| pool.spec.has_large_payloads());
+    let has_tunnels = !missing.is_empty() || pool.as_ref().is_ok_and(|pool| pool.spec.has_large_payloads());
     let requests = (0..).zip(items).map(|(position, item)| Request {
         id: item.id,
         route: item.route,

@@ -104,3 +104,12 @@ def test_the_file_of_a_gateway_that_is_killed_during_a_submission_is_deleted(job
         cluster.start_gateway(1, f"--job-store={job_store}")
         cluster.wait_until_ready()
         cluster.wait_until(lambda: Jobs(cluster)("list")["bytes"] == 0, "an empty store", timeout=120)
+
+
+@pytest.mark.long
+def test_an_accepted_job_survives_a_lower_limit():
+    with rig.serve(rig.manifest("raw"), "--job-store=jobs.db", "--run-jobs=false") as cluster:
+        job = Client(cluster.url).submit(data := video(LARGE), "/raw")
+        cluster.deploy(rig.manifest("raw", limit="1MiB"))
+        cluster.start_gateway(2, "--job-store=jobs.db")
+        check(Client(cluster.url).result(job), data)

@@ -31,7 +31,8 @@ pub(super) async fn collect(
     format: ErrorFormat,
 ) -> Result<Reply, HttpResponse> {
     let response = &mut reply.response;
-    let has_files = route.pipeline.has_large_payloads() && claim.batch.is_none();
+    let came_as_file = matches!(store.open(&claim.request).1, Payload::File(_));
+    let has_files = (came_as_file || route.pipeline.has_large_payloads()) && claim.batch.is_none();
     let limit = if has_files {
         MAX_BYTES
     } else {
@@ -58,7 +59,7 @@ pub(super) async fn collect(
             format,
         ));
     }
-    if !(has_files && large::needs_file(route, &body)) {
+    if !(has_files && large::needs_file(&body)) {
         *response.body_mut() = body.to_bytes().into();
         return Ok(reply);
     }
