@@ -16,6 +16,7 @@ test.each([
   [["/app/a", "/health"], "", ["/app/a"]],
   [["/app/a"], "/app", ["/app/app/a"]],
   [["/a", "x-note"], "https://example.com", ["/app/a"]],
+  [["/../b", "/%2E./b", "/..\\b", "/a..b"], "", ["/app/a..b"]],
 ])("the paths %j with the server %j are below the route", (own, url, expected) => {
   const paths = Object.fromEntries(own.map((path) => [path, { get: {} }]));
   expect(operationsOf({ paths, servers: [{ url }] }, "/app").map(({ path }) => path)).toEqual(expected);

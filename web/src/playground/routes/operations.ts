@@ -11,6 +11,8 @@ export type Operation = Pick<
 
 /** The names that FastAPI and BentoML use. */
 const DOCUMENTS = ["/openapi.json", "/docs.json"];
+/** A browser would resolve these parts of a path, which could then lead to another pipeline. */
+const LEAVES_ROUTE = /\/(\.|%2e){2}([/?# ]|$)|^\/\/|[\\\t\r\n]/i;
 
 /** Asks only for paths of this route, because other pipelines must not get the key. */
 export async function loadOperations(route: string, key: string, model?: string): Promise<Operation[]> {
@@ -37,7 +39,7 @@ export function operationsOf(document: unknown, base: string): Operation[] {
     METHODS.flatMap((method) => {
       const operation = at(item, method.toLowerCase());
       const path = isWhole ? own : base + own;
-      if (!operation || !`${path}/`.startsWith(`${base}/`)) return [];
+      if (!operation || LEAVES_ROUTE.test(path) || !`${path}/`.startsWith(`${base}/`)) return [];
       const requestBody = resolve(at(operation, "requestBody"), document);
       const { requestType, responseType, schema } = describe(method, path, { ...operation, requestBody }, document);
       const parameters = [item, operation]
