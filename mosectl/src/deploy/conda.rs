@@ -21,16 +21,62 @@ pub(super) fn shorten_path(source: &mut PythonSource) {
 
 /// Reads the file if there is one, and replaces what conda-forge does not have. Returns the file's requirements for pip.
 pub(super) fn resolve(spec: &mut PipelineSpec) -> Result<Vec<String>, String> {
+    let is_version =
+        |text: &&str| text.starts_with("3.") && text.chars().all(|c| c == '.' || c.is_ascii_digit());
+    if let Some(version) = spec.source.python.as_deref().filter(is_version) {
+        return Err(format!(
+            "expected a program in `python`, found {version:?}: write `conda: [python={version}]` instead"
+        ));
+    }
     shorten_path(&mut spec.source);
     let file = spec.source.conda_file().map(str::to_owned);
     let pip = file.map_or(Ok(Vec::new()), |name| apply_file(spec, &name))?;
     for line in &mut spec.source.conda {
+        if let Some(fix) = correction(line) {
+            return Err(format!("expected one package, found {line:?}: {fix}"));
+        }
         if let Some((new, reason)) = replacement(line) {
             print_warnings(&[format!("conda: using `{new}` instead of `{line}`, {reason}")]);
             *line = new;
         }
     }
     Ok(pip)
+}
+
+/// Prints a warning if workers take uploads, and nothing is likely to install the parser for them.
+pub(super) fn report_missing_parser(spec: &PipelineSpec) {
+    let source = &spec.source;
+    let has_uploads = spec
+        .openapi
+        .as_ref()
+        .is_some_and(|text| text.contains("multipart/form-data"));
+    let is_listed = source
+        .requirements
+        .iter()
+        .chain(&source.conda)
+        .any(|line| line.contains("multipart"));
+    let has_files = source.has_requirement_files() || source.conda_file().is_some();
+    if has_uploads && !source.conda.is_empty() && !is_listed && !has_files {
+        print_warnings(&["uploads need python-multipart, which `conda` does not take from the node: add it to `requirements`".into()]);
+    }
+}
+
+/// Returns the fix for a common mistake that the solver would report as an unknown package.
+fn correction(line: &str) -> Option<String> {
+    let mut words = line.split_whitespace();
+    let name = words.next().filter(|name| !name.starts_with('-'))?;
+    if [".yml", ".yaml", ".lock", ".txt"]
+        .iter()
+        .any(|end| name.ends_with(end) && name != "ruamel.yaml" && !name.contains("::"))
+    {
+        Some("name a file without the list around it".into())
+    } else if let Some(minor) = name.strip_prefix("python3.") {
+        Some(format!("write python=3.{minor}"))
+    } else {
+        let is_second_name =
+            !name.contains(['=', '<', '>', '[']) && words.next()?.starts_with(char::is_alphabetic);
+        is_second_name.then(|| "give each package its own entry in the list".into())
+    }
 }
 
 fn replacement(line: &str) -> Option<(String, &'static str)> {

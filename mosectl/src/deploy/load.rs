@@ -185,6 +185,7 @@ pub(super) fn load_with_defaults(path: &Path, args: &SpecOptions) -> Result<(Pip
         }
     };
     apply_flags(&mut spec, args)?;
+    conda::report_missing_parser(&spec);
     Ok((spec, defaults))
 }
 

@@ -283,12 +283,13 @@ impl LogCapture {
         self.tail.last_line()
     }
 
-    /// Reads the rest of the output of a process that has ended.
-    pub(crate) async fn finish(mut self) {
+    /// Reads the rest of the output of a process that has ended, and returns its last line.
+    pub(crate) async fn finish(mut self) -> String {
         let finished = async { while self.tasks.join_next().await.is_some() {} };
         if tokio::time::timeout(CLOSE_TIMEOUT, finished).await.is_err() {
             tracing::debug!("a child process keeps the output of its ended worker open");
         }
+        self.last_line()
     }
 }
 

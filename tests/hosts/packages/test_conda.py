@@ -207,6 +207,15 @@ def test_mistakes_are_reported_with_their_place(node):
         assert expected in output and "SECRET" not in output
     assert "conda: has its own interpreter" in node.serve(conda=["tool"], python="python3", status=None)
     assert 'a list such as ["ffmpeg"]' in node.serve(conda="ffmpeg", status=None)
+    for line, fix in {"environment.yml": "without the list", "python3.12": "python=3.12", "a b": "own entry"}.items():
+        assert fix in node.serve(conda=["ruamel.yaml", "numpy 2.*", line], status=None)
+    assert "`conda: [python=3.9]`" in node.serve(python="3.9", stage={"engine": "a {port}"}, status=None)
+    node.write("probe.py", "import mosec\nclass Probe(mosec.Worker):\n    def forward(self, file: mosec.Upload): ...")
+    assert (
+        "uploads need python-multipart" in node.run_mosectl("plan", node.manifest(conda=["tool"]), status=None).stderr
+    )
+    script = "import mosec\ns = mosec.Server(conda=['python=3.8'])\ns.append_engine('a {port}')\ns.run()"
+    assert "python=3.8" in node.mosectl("manifest", node.write("server.py", script))
     assert not node.status()["pipelines"]
 
 
@@ -243,6 +252,15 @@ def test_an_engine_gets_the_interpreter_of_its_pipeline(node):
     stage = {"engine": "python3 engine.py {port}", "env": {"PYTHONPATH": "old"}}
     node.serve("engine", python=f"{node.shared}/python3.x", stage=stage)
     assert node.describe_engine()["prefix"] == sys.base_prefix
+
+
+def test_an_engine_that_lacks_a_package_names_it(node):
+    for command, text in {
+        "pytest {port}": "belongs to another Python",
+        "absent {port}": "add its package to `requirements` or `conda`",
+        "python -c 'import absent' {port}": "it ends with: ModuleNotFoundError",
+    }.items():
+        wait_for_error(node, text, name=command.split()[0], conda=["tool"], stage={"engine": command})
 
 
 def test_the_instructions_name_the_micromamba_of_the_image():

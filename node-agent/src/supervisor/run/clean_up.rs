@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mosec_dispatch::retry::WorkerEnd;
 use mosec_shm_ring::WorkerEvent;
+use mosec_types::spec::conda;
 
 use super::Run;
 use crate::pool::worker::ring_reader::drain_ring;
@@ -15,11 +16,23 @@ const STOP_GRACE: Duration = Duration::from_secs(4);
 /// The same after a failure, when requests may wait for the next worker.
 const FAILURE_GRACE: Duration = Duration::from_secs(1);
 
+/// Adds the likely cause to an error of `engine_process.py` on a cluster, where users do not see the engine's output.
+fn explain_engine_start(error: String, last_line: &str) -> String {
+    if error.ends_with("': No such file or directory") {
+        format!("{error}; help: add its package to `requirements` or `conda`")
+    } else if error.contains("read its output") && !last_line.is_empty() {
+        let hint = conda::hint(last_line).map_or(String::new(), |hint| format!("; help: {hint}"));
+        format!("{error}; it ends with: {last_line}{hint}")
+    } else {
+        error
+    }
+}
+
 impl Run<'_> {
     /// Retries the requests of a process that has ended, and removes everything that it has left.
     pub(super) async fn clean_up(mut self, exit: Exit) -> RunEnd {
         self.withdraw();
-        let exit = self.explain(exit);
+        let mut exit = self.explain(exit);
         let suspicion = self.suspect_fork(&exit);
         let (pool, worker, grace) = (&self.replica.pool, &self.worker, self.grace());
         drop(self.tasks);
@@ -39,7 +52,10 @@ impl Run<'_> {
         worker.channel.reclaim();
         self.process.remove_socket_dir().await;
         if let Some(capture) = self.capture {
-            capture.finish().await;
+            let last_line = capture.finish().await;
+            if self.replica.stage.engine.is_some() && self.replica.log.is_some() && ready_for.is_none() {
+                exit.text = explain_engine_start(exit.text, &last_line);
+            }
         }
         RunEnd {
             ready_for,

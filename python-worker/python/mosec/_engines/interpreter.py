@@ -1,5 +1,6 @@
 """Makes `python` and `sys.executable` in the command of an engine mean the interpreter of its pipeline."""
 
+import errno
 import os
 import re
 import shutil
@@ -17,7 +18,7 @@ _SCRIPT_PYTHON = "MOSEC_INTERNAL_SCRIPT_PYTHON"
 
 
 def record_in_stages(spec: dict[str, Any]) -> None:
-    """Tells the nodes which path in the commands of a script is its `sys.executable`."""
+    """Records which path in the commands of a script is its `sys.executable`."""
     for stage in spec["stages"]:
         if sys.executable in stage.get("engine", {}).get("command", ""):
             each = stage.get("env") or [{}] * stage["replicas"]
@@ -46,7 +47,22 @@ def prepare(command: list[str], directory: str) -> tuple[list[str], dict[str, st
     if local and (is_foreign or not os.path.exists(local) or (base and _is_same(local, base))):
         internal_logger().info("the engine runs with %s, the Python of its pipeline, instead of %s", python, local)
         command = [re.sub(rf"(?<![\w./-]){re.escape(local)}(?![\w./-])", lambda _: python, word) for word in command]
+    if "/" not in command[0]:
+        _check_program(command[0], path, python if is_foreign else None)
     return command, variables | {"PATH": path}
+
+
+def _check_program(name: str, path: str, python: str | None) -> None:
+    """Raises `OSError` if a program is not on `path`, or is a script for another interpreter than `python`."""
+    # An unreadable directory on the path would turn this into "Permission denied".
+    if not shutil.which(name, os.F_OK, path):
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
+    found = shutil.which(name, os.R_OK | os.X_OK, path)
+    if python and found and Path(found).parent != Path(python).parent:
+        with open(found, "rb") as file:
+            other = re.match(r"#! ?(/\S*/python[\d.]*)\s", os.fsdecode(file.readline(4096)))
+        if other and not _is_same(other[1], python):
+            raise OSError(f"{found} belongs to another Python: add its package to `requirements`, or write this path")
 
 
 def _is_same(first: str, second: str) -> bool:

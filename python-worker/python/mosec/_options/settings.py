@@ -62,7 +62,9 @@ _CONVERTED |= {"timeout", "start_timeout"}
 
 def read_pipeline(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Returns a `PipelineSpec` with these settings. Like the next functions, raises `AssertionError` for a mistake."""
-    return _read(settings, [{"name": "any", "worker": ANY_WORKER}])
+    # An engine suits each version of Python. `mosectl` checks the real stages.
+    kind = {"engine": "any {port}"} if "conda" in settings else {"worker": ANY_WORKER}
+    return _read(settings, [{"name": "any", **kind}])
 
 
 def read_stage(kind: Any, stage: Any, without: Collection[str], **replaced: Any) -> dict[str, Any]:
