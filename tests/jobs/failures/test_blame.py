@@ -219,7 +219,7 @@ def test_outage_beyond_the_wait_costs_single_lines_even_at_a_new_gateway(rig: Ri
     rig.wait_until(lambda: hits(typo) >= 38, "the first repeats")
     rig.stop("gateway-1")
     rig.add_gateway(1)
-    url, failure = rig.admin_addresses["gateway-1"] + "/metrics", r'job_attempts_total.*"failed".*} [1-9]'
+    url, failure = f"{rig.url}/metrics", r'job_attempts_total.*"failed".*} [1-9]'
     rig.wait_until(lambda: re.search(failure, fetch_text(url)), "the end of the wait")
     typo.unlink()
     rig.wait_until((rig.directory / "out").exists, "the results")
