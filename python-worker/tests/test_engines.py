@@ -608,6 +608,9 @@ def test_dry_run_starts_the_engines(tmp_path: Path) -> None:
         ({"route": "v1"}, "expected a route that starts with '/'"),
         ({"route": "/metrics"}, "'/metrics' is reserved"),
         ({"sessions": "cookie:id"}, 'expected cookie, header:NAME or field:NAME, found "cookie:id"'),
+        ({"sessions": "field:data.id"}, "expected only the last name of a nested field"),
+        ({"sessions": "header:Set-Cookie"}, "expected `cookie` for an app with cookies"),
+        ({"sessions": True}, "expected cookie, header:NAME or field:NAME"),
         ({"route": "/used"}, "the route '/used' is already in use"),
     ],
 )

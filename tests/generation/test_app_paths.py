@@ -1,5 +1,6 @@
 """An app at the root, and the other paths of an app with models."""
 
+import contextlib
 import json
 from pathlib import Path
 from typing import Any
@@ -66,3 +67,14 @@ def test_only_an_app_at_the_root_gets_paths_below_the_list_of_models(cluster: Cl
     assert status("DELETE", "org/voice") == status("GET", "other?model=org/voice") == 200
     assert status("DELETE", "chat") == status("DELETE", "org/voice?model=chat") == 405
     assert status("POST", "org/voice", b'{"model": "chat"}') == 405
+
+
+def test_a_websocket_finds_the_place_that_another_gateway_has_left_free(cluster: Cluster) -> None:
+    manifest = app("live", path="/")
+    manifest["stages"][0] |= {"replicas": 2, "max_concurrency": 2, "spread": {"by": "node"}}
+    cluster.deploy(manifest)
+    first, second = (f"ws{url.removeprefix('http')}" for url in cluster.urls)
+    for _ in range(3):
+        with contextlib.ExitStack() as sockets:
+            for url in (first, first, first, second):
+                assert sockets.enter_context(connect(url, open_timeout=TIMEOUT, proxy=None)).recv(TIMEOUT) == "false"

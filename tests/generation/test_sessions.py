@@ -1,6 +1,7 @@
 """Sessions return to their process: across gateways, scaling and updates."""
 
 import contextlib
+import itertools
 import json
 import os
 import signal
@@ -74,16 +75,10 @@ def restart_gateway(cluster: Cluster) -> None:
     cluster.wait_until_ready()
 
 
-def wait_for_leaving(cluster: Cluster, count: int) -> None:
-    def found() -> int:
-        return cluster.mosectl("logs", "app").count("serves only its sessions")
-
-    wait_until(lambda: found() >= count, "replicas leave")
-
-
 def test_no_session_reaches_a_wrong_replica_while_stages_grow_and_a_gateway_restarts(cluster: Cluster) -> None:
     cluster.deploy(manifest(*KINDS))
-    sessions = [Session(cluster.urls[number % 2], list(KINDS)[number % 3]) for number in range(1000)]
+    with ThreadPoolExecutor(8) as threads:
+        sessions = list(threads.map(Session, cluster.urls * 500, itertools.cycle(KINDS)))
     shares = Counter(session.pid for session in sessions)
     assert len(shares) == 6 and min(shares.values()) > 80, shares
 
@@ -94,12 +89,13 @@ def test_no_session_reaches_a_wrong_replica_while_stages_grow_and_a_gateway_rest
             assert response.status == 200 or b"has not received the pipelines" in response.body, response
         return sessions[-1].check(cluster.url)
 
-    with Load(use_next, pause=0.005):
+    with Load(use_next, pause=0.02):
         for kind in KINDS:
             cluster.mosectl("scale", "app", f"{kind}=3")
         restart_gateway(cluster)
         later = [session for kind in KINDS for session in one_of_each(cluster.url, kind, 3)]
-    assert all(session.check(cluster.urls[1]) for session in sessions + later)
+    with ThreadPoolExecutor(8) as threads:
+        assert all(threads.map(lambda session: session.check(cluster.urls[1]), sessions + later))
 
 
 def test_an_invented_id_or_cookie_reaches_no_other_pipeline_or_stage(cluster: Cluster) -> None:
@@ -123,7 +119,7 @@ def test_idle_sessions_outlast_scaling_down_a_canary_and_an_update(cluster: Clus
     for session in old * 2:
         assert fetch(f"{cluster.url}/header/use/{session.headers['mcp-session-id']}").status == 200
     cluster.mosectl("scale", "app", "header=1")
-    wait_for_leaving(cluster, 1)
+    wait_until(lambda: "stopping workers on" in cluster.mosectl("status"), "a replica leaves")
     assert all(session.check(*cluster.urls) for session in old)
     assert len({Session(url, "header").pid for url in cluster.urls * 10}) == 1
     cluster.mosectl("scale", "app", "header=2")
@@ -155,8 +151,20 @@ def test_sessions_end_after_the_drain_timeout_and_with_their_node(cluster: Clust
     wait_until(lambda: is_lost(new.send(cluster.url)), "the session is lost")
 
 
+def test_a_new_replica_waits_for_the_memory_of_sessions() -> None:
+    with Cluster() as cluster:
+        cluster.start_member()
+        cluster.start_agent(1, "--memory=5GiB")
+        cluster.start_gateway()
+        cluster.wait_until_ready()
+        cluster.deploy(manifest("field", stage={"memory": "2GiB"}, drain_timeout="3s"))
+        old = one_of_each(cluster.url, "field")
+        cluster.deploy(manifest("field", name="new", stage={"memory": "2GiB"}))
+        assert not any(is_running(session.pid) for session in old)
+
+
 def test_a_busy_or_failing_replica_keeps_its_sessions(cluster: Cluster, release: Path) -> None:
-    cluster.deploy(manifest("header", capacity=1, stage={"max_concurrency": 1}))
+    cluster.deploy(manifest("header", capacity=2, stage={"max_concurrency": 1}))
     one, other = one_of_each(cluster.url, "header")
 
     def wait_for_requests(count: int) -> None:
@@ -167,8 +175,9 @@ def test_a_busy_or_failing_replica_keeps_its_sessions(cluster: Cluster, release:
         slow = [threads.submit(one.send, cluster.url, until=str(release)) for _ in range(2)]
         wait_for_requests(2)
         statuses = [session.send(cluster.url).status for session in (one, other)]
+        statuses.append(fetch(f"{cluster.url}/header/begin").status)
         release.touch()
-    assert statuses + [each.result().status for each in slow] == [429, 200, 200, 200]
+    assert statuses + [each.result().status for each in slow] == [429, 200, 200, 200, 200]
 
     def is_ejected() -> bool:
         for url in cluster.urls * 2:
@@ -198,6 +207,8 @@ def test_a_field_returns_in_a_url_a_body_a_websocket_or_a_job(tmp_path: Path) ->
             for _ in range(2):
                 result = f"{service.url}{session.send(service.url).headers['location']}/result"
                 wait_until(lambda result=result: fetch(result).status == 200, "the job has found its session")
+        task = json.loads(fetch(f"{url}/begin").body)
+        assert task["status_url"] == f"/field/use/{task['task_id']}" and "-mosec-" not in task["file"]
         endpoint = fetch(f"{url}/begin?events").body.split()[-1].decode()
         assert [fetch(url + endpoint).status for _ in range(4)] == [200] * 4
 
@@ -219,6 +230,16 @@ def test_a_restart_loses_the_session_and_a_reload_begins_a_new_one(tmp_path: Pat
         cookie = {"cookie": reloaded.headers["set-cookie"].partition(";")[0]}
         assert reloaded.status == 200 and {fetch(page, headers=cookie).body for _ in range(4)} == {reloaded.body}
         other.check(service.url)
+        broken = fetch(f"{page}?broken={other.pid}", headers=other.headers | {"accept": "text/html"})
+        assert broken.status == 500 and "Max-Age=0" in broken.headers["set-cookie"]
+
+
+def test_a_callee_cannot_have_sessions() -> None:
+    pipeline = manifest("field")
+    pipeline["stages"].append({"name": "caller", "worker": "workers:Count", "calls": ["field"]})
+    pipeline["routes"].append({"path": "/call", "stages": "caller"})
+    with Cluster() as cluster, pytest.raises(AssertionError, match="calls cannot keep a session"):
+        cluster.deploy(pipeline)
 
 
 @pytest.mark.long

@@ -135,7 +135,7 @@ impl<'a> RevisionView<'a> {
             .filter(|it| it.replicas.contains(&0))
     }
 
-    /// Returns whether a replica has not started because stopping replicas still use its GPUs.
+    /// Returns whether a replica has not started because stopping replicas still use its GPUs, or its memory for their sessions.
     pub(super) fn waits_for_gpus(&self) -> bool {
         // Later stages of a stopped revision keep their GPUs until the earlier ones have finished.
         if let Some(old) = self.stopped_predecessor() {
@@ -147,9 +147,18 @@ impl<'a> RevisionView<'a> {
                 return true;
             }
         }
+        let needs_memory = |stage| {
+            self.deployment
+                .spec
+                .stage(stage)
+                .is_some_and(|it| it.needs.memory > 0 && it.sessions().is_some())
+        };
         let placements = self.deployment.placements.iter();
         placements
-            .filter(|placement| !placement.gpus.is_empty() && self.worker(placement).is_none())
+            .filter(|placement| {
+                (!placement.gpus.is_empty() || needs_memory(placement.stage))
+                    && self.worker(placement).is_none()
+            })
             .filter_map(|placement| self.leases.fresh_workers(self.node(placement)?, self.now))
             .flatten()
             .any(|worker| worker.state == WorkerState::Draining)

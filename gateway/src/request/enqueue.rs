@@ -114,7 +114,7 @@ pub(super) struct ReceivedRequest {
     /// See [`OpenRequest::backlog_end`].
     backlog_end: Option<Instant>,
     /// Whether a queue has accepted the request before. If so, other queues accept it even if they are full.
-    was_queued: bool,
+    pub(super) was_queued: bool,
     /// Number of replicas that failed while they had the request.
     pub(super) losses: u8,
     pub(super) affinity: Option<AffinityKey>,

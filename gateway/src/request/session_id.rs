@@ -1,5 +1,7 @@
 //! IDs and cookies of sessions, which name their process as those of stored responses name their replica (ADR 86). Pure.
 
+use std::collections::BTreeSet;
+
 use hyper::HeaderMap;
 use hyper::header::COOKIE;
 use hyper::http::request::Parts;
@@ -13,6 +15,8 @@ use crate::http::json::{self, Edit};
 use crate::routing::route::Route;
 
 const PROCESS_DIGITS: usize = 16;
+/// Limits the search for the start of a link.
+const MAX_LINK_BYTES: usize = 512;
 
 /// Returns the owner of the session that the head of a request names.
 pub(super) fn in_head(route: &Route, head: &Parts) -> Option<Owner> {
@@ -68,7 +72,26 @@ fn parse(text: &[u8]) -> Option<Owner> {
 /// Adds an owner to the texts of a field, at any depth.
 pub(super) struct FieldEditor {
     pub(super) name: String,
+    /// Starts of the URLs that lead back to the route. An ID in other URLs, such as those of S3, must not change.
+    pub(super) links: Vec<String>,
     pub(super) owner: Owner,
+}
+
+impl FieldEditor {
+    /// Returns the ends of an ID in links such as `/status/ID`.
+    fn find_in_links(&self, json: &[u8], id: &str) -> Vec<usize> {
+        let is_in_link = |&at: &usize| {
+            let before = &json[at.saturating_sub(MAX_LINK_BYTES)..at];
+            let text = memchr::memrchr(b'"', before).map_or(&[][..], |quote| &before[quote + 1..]);
+            matches!(text, [.., b'/' | b'='])
+                && matches!(json[at + id.len()..], [b'"' | b'/' | b'?' | b'&' | b'.', ..])
+                && self.links.iter().any(|link| text.starts_with(link.as_bytes()))
+        };
+        memmem::find_iter(json, id)
+            .filter(is_in_link)
+            .map(|at| at + id.len())
+            .collect()
+    }
 }
 
 impl Editor for FieldEditor {
@@ -77,9 +100,16 @@ impl Editor for FieldEditor {
         let in_fields = memmem::find_iter(json, &key).filter_map(|start| {
             let mut rest = &json[start + key.len()..];
             json::skip(&mut rest, b':')?;
-            json::read::<String>(&mut rest).filter(|id| !id.is_empty() && split(id.as_bytes()).is_none())?;
-            Some(json.len() - rest.len() - 1)
+            let id = json::read::<String>(&mut rest)
+                .filter(|id| !id.is_empty() && split(id.as_bytes()).is_none())?;
+            Some((json.len() - rest.len() - 1, id))
         });
+        let (mut ends, ids): (BTreeSet<usize>, Vec<String>) = in_fields.unzip();
+        ends.extend(
+            ids.first()
+                .into_iter()
+                .flat_map(|id| self.find_in_links(json, id)),
+        );
         // The older transport of MCP begins with an event whose data is the URL of the session.
         let is_url = matches!(json.trim_ascii_start(), [b'/', ..] | [b'h', b't', b't', b'p', ..]);
         let in_url = is_url
@@ -92,7 +122,8 @@ impl Editor for FieldEditor {
                         .take_while(|byte| !b"&# \r\n".contains(byte))
                         .count()
             });
-        let edits = in_fields
+        let edits = ends
+            .into_iter()
             .chain(in_url)
             .map(|end| (end..end, format!("{SEPARATOR}{}", self.owner)));
         out.extend(json::apply(message, edits));
@@ -128,6 +159,7 @@ mod tests {
             let mut messages = Messages::new(
                 FieldEditor {
                     name: "id".into(),
+                    links: Vec::new(),
                     owner,
                 },
                 has_events,

@@ -344,6 +344,15 @@ impl FromNode for Affinity {
 
 impl FromNode for Sessions {
     fn read(reader: &mut Reader, path: &str, node: &Node) -> Option<Self> {
+        if !matches!(
+            node.value,
+            Value::Scalar(Scalar {
+                kind: ScalarKind::Text,
+                ..
+            })
+        ) {
+            return reader.record_unexpected(path, node, "cookie, header:NAME or field:NAME");
+        }
         read_converted(reader, path, node)
     }
 }

@@ -201,7 +201,7 @@ impl Replicas {
             return;
         }
         let gpus = self.gpus_of(topology, key, id);
-        if !self.are_free(&gpus) {
+        if !self.are_free(&gpus) || self.do_sessions_hold_memory(topology, key) {
             // The replicas that use them are stopping. `apply` runs again when they have ended.
             tracing::debug!(stage = %key, replica = %id, "replica waits until its GPUs are free");
             return;
@@ -266,6 +266,28 @@ impl Replicas {
             Some(placement.gpus.iter().map(|&gpu| (gpu, share)).collect())
         };
         find().unwrap_or_default()
+    }
+
+    /// Returns whether a new replica needs the memory of one that stays for its sessions, which the planner no longer counts.
+    fn do_sessions_hold_memory(&self, topology: &Topology, new: StageKey) -> bool {
+        if !self.running.values().any(|it| *it.is_leaving.borrow()) {
+            return false;
+        }
+        let memory = |key: StageKey| {
+            let spec = topology.deployment(key.revision).map(|it| it.spec.clone());
+            let spec = spec.or_else(|| Some(self.agent.pool(key)?.spec.clone()))?;
+            Some(spec.stage(key.stage)?.needs.memory)
+        };
+        let needed = memory(new).unwrap_or(0);
+        let total = self
+            .running
+            .keys()
+            .filter_map(|it| memory(it.0))
+            .fold(needed, u64::saturating_add);
+        let capacity = topology
+            .node(&self.agent.config.node)
+            .map_or(0, |it| it.capacity.memory);
+        needed > 0 && capacity > 0 && total > capacity
     }
 
     /// Returns whether these shares are free. Replicas that are stopping use theirs until they have ended.

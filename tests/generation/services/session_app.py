@@ -19,7 +19,8 @@ async def begin(request: Request) -> Response:
     SESSIONS.add(name := str(uuid.uuid4()))
     if "events" in request.query_params:
         return Response(f"event: endpoint\r\ndata: /use?task_id={name}\r\n\r\n", media_type="text/event-stream")
-    return JSONResponse(PROCESS | {"task_id": name}, headers={"mcp-session-id": name})
+    links = {"status_url": f"/field/use/{name}", "file": f"https://storage.invalid/field/{name}"}
+    return JSONResponse(PROCESS | links | {"task_id": name}, headers={"mcp-session-id": name})
 
 
 async def use(request: Request) -> Response:
@@ -34,7 +35,7 @@ async def use(request: Request) -> Response:
 async def watch(socket: WebSocket) -> None:
     await socket.accept()
     await socket.send_json(socket.path_params["task_id"] in SESSIONS)
-    await socket.close()
+    await socket.receive()
 
 
 async def describe(request: Request) -> Response:

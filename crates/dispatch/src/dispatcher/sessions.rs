@@ -19,13 +19,13 @@ impl Dispatcher {
         let mut rejected = None;
         self.update(|state, actions, now| {
             state.load.count_arrivals(1);
-            // New sessions wait in the queue. If they fill it, a node with a credit still serves those that it has.
+            // Neither new sessions nor those of one node may use up the capacity for all others.
             let load = state.targets.load(*id);
-            if load.credits == 0
-                && !state
+            let has_room = load.sent_ahead < self.config.capacity.div_ceil(2)
+                && state
                     .queue
-                    .admits(&request.origin, state.targets.total().sent_ahead)
-            {
+                    .admits(&request.origin, state.targets.total().sent_ahead);
+            if load.credits == 0 && !has_room {
                 self.metrics.count_rejection(ErrorCode::QueueFull);
                 rejected = Some((request, ErrorCode::QueueFull));
                 return;

@@ -140,6 +140,12 @@ impl TryFrom<String> for Sessions {
         let (kind, name) = text.split_once(':').unwrap_or_default();
         let is_name = is_header_name(&name.to_ascii_lowercase());
         match kind.to_ascii_lowercase().as_str() {
+            "header" if name.eq_ignore_ascii_case("set-cookie") => Err(format!(
+                "expected `cookie` for an app with cookies, found {text:?}"
+            )),
+            "field" if name.contains('.') => Err(format!(
+                "expected only the last name of a nested field, found {text:?}"
+            )),
             "header" if is_name => Ok(Self::Header(name.into())),
             "field" if is_name => Ok(Self::Field(name.into())),
             _ if text.eq_ignore_ascii_case("cookie") => Ok(Self::Cookie),

@@ -268,6 +268,10 @@ impl PipelineSpec {
                 },
             );
             self.validate_anti_affinity(index, stage, problems);
+            let is_called = || self.calls().any(|(_, callee)| usize::from(callee.0) == index);
+            problems.check(stage.sessions().is_none() || !is_called(), &format!("stages[{index}].sessions"), || {
+                format!("calls cannot keep a session, but stage {:?} is in `calls`: remove `sessions`, or let the caller use a route of the gateway", stage.name)
+            });
         }
         for (index, route) in self.routes.iter().enumerate() {
             route.validate(&format!("routes[{index}]"), self.stages.len(), problems);

@@ -57,7 +57,17 @@ pub(super) async fn handle(
         Ok(prepared) => prepared,
         Err(code) => return guard.fail(shared, id, &request.head.headers, code.into()),
     };
-    match attempt::until_response(shared, &mut guard.route, request, &prepared, received, waiting).await {
+    let sticky_route = prepared.is_sticky.then(|| guard.route.clone());
+    let mut reply = match attempt::until_response(
+        shared,
+        &mut guard.route,
+        request,
+        &prepared,
+        received,
+        waiting,
+    )
+    .await
+    {
         Ok(responded) => finish::finish(shared, guard, request, &prepared, responded).await,
         // An earlier stage has responded.
         Err(error) if error.code == ErrorCode::Response => {
@@ -72,12 +82,10 @@ pub(super) async fn handle(
             guard.count(status, status);
             response.into()
         }
-        Err(error) if error.code == ErrorCode::SessionLost => {
-            let route = guard.route.clone();
-            let mut reply = guard.fail(shared, id, &request.head.headers, error);
-            sticky::forget(&route, reply.response.headers_mut());
-            reply
-        }
         Err(error) => guard.fail(shared, id, &request.head.headers, error),
+    };
+    if let Some(route) = sticky_route {
+        sticky::forget_if_unusable(&route, request, &mut reply);
     }
+    reply
 }

@@ -14,6 +14,7 @@ use mosec_dispatch::{AffinityKey, affinity};
 use mosec_types::spec::Sessions;
 use mosec_types::{ErrorCode, ReplicaId, RequestId};
 
+use crate::http::reply::{Failure, Reply};
 use crate::http::response::{self, HttpResponse};
 use crate::http::{edited_body, json};
 use crate::request::body_work;
@@ -133,8 +134,8 @@ pub(super) fn is_page_load(route: &Route, request: &Inbound) -> bool {
 pub(super) fn key_of_new_session(route: &Route, request: &Inbound, id: RequestId) -> Option<AffinityKey> {
     let headers = &request.head.headers;
     let text = match route.sessions()? {
-        // A browser may send several requests before it has the cookie.
-        Sessions::Cookie if has_text(headers, USER_AGENT, "mozilla/") => {
+        // A page from a browser's cache may send several requests before it has the cookie.
+        Sessions::Cookie if has_text(headers, USER_AGENT, "mozilla/") && !is_page_load(route, request) => {
             let address = headers.get("x-forwarded-for").ok_or(request.origin.peer);
             format!("{address:?}{:?}", headers.get(USER_AGENT))
         }
@@ -186,10 +187,17 @@ pub(super) fn add_owner(
             }
         }
         Some(Sessions::Field(name)) if has_json && is_whole => {
+            let host = request.head.uri.authority().map(|it| it.as_str());
+            let host = host
+                .or_else(|| request.head.headers.get("host")?.to_str().ok())
+                .unwrap_or_default();
+            let origins = [String::new(), format!("http://{host}"), format!("https://{host}")];
+            let links = origins.map(|origin| format!("{origin}{}", route.path)).into();
             return edited_body::edit(
                 response,
                 FieldEditor {
                     name: name.clone(),
+                    links,
                     owner,
                 },
             );
@@ -199,10 +207,18 @@ pub(super) fn add_owner(
     response
 }
 
-/// Deletes the cookie of a lost session, so that the next request begins a new one.
-pub(super) fn forget(route: &Route, headers: &mut HeaderMap) {
-    if route.sessions() == Some(&Sessions::Cookie) {
-        set_cookie(route, "; Max-Age=0", headers);
+/// Deletes the cookie if its session is lost or cannot even serve a page, so that the next request begins a new one.
+pub(super) fn forget_if_unusable(route: &Route, request: &Inbound, reply: &mut Reply) {
+    let is_lost = matches!(
+        reply.failure,
+        Some(Failure::Error {
+            code: ErrorCode::SessionLost,
+            ..
+        })
+    );
+    let is_broken = is_page_load(route, request) && matches!(reply.response.status().as_u16(), 408 | 500..);
+    if route.sessions() == Some(&Sessions::Cookie) && (is_lost || is_broken) {
+        set_cookie(route, "; Max-Age=0", reply.response.headers_mut());
     }
 }
 

@@ -4,9 +4,11 @@
 //! request, so a tunnel that is not used has no effect.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use hyper::HeaderMap;
-use mosec_dispatch::Tunnel;
+use hyper::header::UPGRADE;
+use mosec_dispatch::{Tunnel, affinity};
 use mosec_types::ErrorCode;
 use tokio::time::{Instant, timeout_at};
 
@@ -16,6 +18,9 @@ use crate::request::expiry;
 use crate::routing::Router;
 use crate::routing::route::Route;
 use crate::routing::sessions::RETRY_PAUSE;
+
+/// Time after which a WebSocket tries another node. Those of other gateways may fill its node for hours.
+const MOVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The tunnels of one request.
 pub(super) struct Tunnels {
@@ -79,10 +84,27 @@ impl Tunnels {
                 )
             };
             let _pinned_wait = request.is_pinned.then(begin_wait);
-            let outcome = match timeout_at(request.deadline(route), receiver.recv()).await {
+            let may_move = !request.is_pinned
+                && headers.contains_key(UPGRADE)
+                && route.nodes.windows(2).any(|pair| pair[0].1 != pair[1].1);
+            let deadline = request.deadline(route);
+            let until = if may_move {
+                deadline.min(Instant::now() + MOVE_INTERVAL)
+            } else {
+                deadline
+            };
+            let outcome = match timeout_at(until, receiver.recv()).await {
                 Ok(Some(Ok(tunnel))) => return Ok(tunnel),
                 Ok(Some(Err(outcome))) => outcome,
                 Ok(None) => break ErrorCode::Internal.into(),
+                Err(_) if until < deadline => {
+                    let dispatcher = router.dispatchers.dispatcher(route.first_stage);
+                    if dispatcher.is_some_and(|it| it.free_credits() > 0) {
+                        request.affinity = Some(affinity::key_of(format!("{until:?}").as_bytes()));
+                        (request.was_queued, self.receiver) = (true, None);
+                    }
+                    continue;
+                }
                 Err(_) => break ErrorCode::DeadlineExceeded.into(),
             };
             match (outcome.returned, outcome.code) {

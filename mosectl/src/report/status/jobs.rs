@@ -75,11 +75,13 @@ pub(super) fn append_stopping_workers(text: &mut String, report: &Report) {
             .map(|it| it.name.clone()),
     );
     let mut backlogs = report.pipelines.iter().flat_map(|it| &it.jobs);
-    if !nodes.is_empty() && backlogs.any(|it| it.running > 0) {
+    if !nodes.is_empty()
+        && (backlogs.any(|it| it.running > 0) || report.pipelines.iter().any(|it| it.has_sessions))
+    {
         let nodes = list_some(&nodes);
         let _ = writeln!(
             text,
-            "\nnote: stopping workers on {nodes} keep their resources until their jobs and requests end"
+            "\nnote: stopping workers on {nodes} keep their resources until their jobs, sessions and requests end"
         );
     }
 }

@@ -43,7 +43,11 @@ impl BatchPlace {
     ) {
         let (pool, id, affinity, now) = (&self.pool, request.id, request.affinity, Instant::now());
         let time = now - started;
-        let verdict = mark_repeat(request, pool.judge(id, status, time));
+        let verdict = match mark_repeat(request, pool.judge(id, status, time)) {
+            // Bad inputs of one session cannot move to another replica, and a restart would end all other sessions.
+            Verdict::Failure(_) if request.session().is_some() => Verdict::Neutral,
+            verdict => verdict,
+        };
         if verdict != Verdict::Failure(Fault::Timeout) || !pool.has_calls() {
             return self.record(verdict, time, affinity, now);
         }
