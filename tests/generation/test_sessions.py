@@ -153,13 +153,13 @@ def test_sessions_end_after_the_drain_timeout_and_with_their_node(cluster: Clust
 
 def test_a_new_replica_waits_for_the_memory_of_sessions() -> None:
     with Cluster() as cluster:
-        cluster.start_member()
-        cluster.start_agent(1, "--memory=5GiB")
-        cluster.start_gateway()
-        cluster.wait_until_ready()
-        cluster.deploy(manifest("field", stage={"memory": "2GiB"}, drain_timeout="3s"))
+        cluster.start()
+        stage = {"memory": f"{cluster.status()['nodes'][0]['memory'] * 2 // 5 >> 20}MiB"}
+        cluster.deploy(manifest("field", stage=stage, drain_timeout="3s"))
         old = one_of_each(cluster.url, "field")
-        cluster.deploy(manifest("field", name="new", stage={"memory": "2GiB"}))
+        cluster.deploy(manifest("field", name="new", stage=stage))
+        assert not all(is_running(session.pid) for session in old)
+        one_of_each(cluster.url, "field")
         assert not any(is_running(session.pid) for session in old)
 
 
@@ -236,7 +236,7 @@ def test_a_restart_loses_the_session_and_a_reload_begins_a_new_one(tmp_path: Pat
 
 def test_a_callee_cannot_have_sessions() -> None:
     pipeline = manifest("field")
-    pipeline["stages"].append({"name": "caller", "worker": "workers:Count", "calls": ["field"]})
+    pipeline["stages"].append({"name": "caller", "worker": "workers:Count", "calls": {"app": "field"}})
     pipeline["routes"].append({"path": "/call", "stages": "caller"})
     with Cluster() as cluster, pytest.raises(AssertionError, match="calls cannot keep a session"):
         cluster.deploy(pipeline)

@@ -50,7 +50,7 @@ impl fmt::Display for WaitReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Replicas(missing) => write!(f, "ready replicas: {}", missing.join(", ")),
-            Self::Gpus => f.write_str("GPUs: stopping replicas are finishing their requests"),
+            Self::Gpus => f.write_str("GPUs or memory: stopping replicas are finishing their requests"),
             Self::Room(reason) => f.write_str(reason),
             Self::Serving(pipeline) => write!(
                 f,
