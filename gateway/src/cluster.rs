@@ -1,5 +1,6 @@
 //! A gateway of a cluster. It receives the topology from the control plane, and sends batches to agents over QUIC.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -176,6 +177,7 @@ async fn report_periodically(
         let report = GatewayReport {
             run: &run,
             counts: &request_counts(),
+            clients: &client_counts(&shared),
             unreachable: &outages.list(MAX_UNREACHABLE),
             linked: Some(&linked),
             ends: is_last,
@@ -189,9 +191,15 @@ async fn report_periodically(
             },
         };
         match control.report_traffic(&report).await {
-            Ok(unready) => {
+            Ok(ack) => {
                 gates.record_leader_contact();
-                set_unready_stages(unready);
+                set_unready_stages(ack.unready);
+                let routes = shared.router.routes.load();
+                for (revision, counts) in ack.other_clients {
+                    if let Some(it) = routes.revisions.get(&revision) {
+                        *it.metrics.traffic.other_clients.lock() = counts;
+                    }
+                }
             }
             Err(error) => {
                 tracing::debug!(%error, "cannot report request counts to the control plane");
@@ -234,4 +242,12 @@ fn sample_recent(shared: &Shared) -> Recent {
         revisions: revisions.filter_map(|it| it.metrics.sample_recent(now)).collect(),
         ..Recent::default()
     }
+}
+
+fn client_counts(shared: &Shared) -> Vec<(Revision, Counts)> {
+    let routes = shared.router.routes.load();
+    let with_jobs = routes.routes().filter(|it| it.jobs.is_some());
+    let by_revision =
+        BTreeMap::from_iter(with_jobs.map(|it| (it.first_stage.revision, it.metrics.clients())));
+    by_revision.into_iter().collect()
 }

@@ -30,6 +30,7 @@ use self::retire::RetirementTracker;
 use self::rollout::RolloutTracker;
 pub use self::rollout::step::WaitReason;
 use self::scaling::{Cluster, Scaler};
+use crate::reports::clients::ClientReports;
 use crate::reports::former::FormerHistories;
 use crate::reports::gateways::{Gateways, MetricsEndpoint, UNREACHABLE_AFTER};
 use crate::reports::jobs::JobProblem;
@@ -50,6 +51,7 @@ pub struct LeaderState {
     pub traffic: Traffic,
     pub loads: Loads,
     pub(crate) peers: PeerReports,
+    pub(crate) clients: ClientReports,
     pub(crate) scaler: Scaler,
     pub gateways: Gateways,
     pub unreachable: UnreachableReports,
@@ -81,6 +83,7 @@ impl LeaderState {
             traffic: Traffic::default(),
             loads: Loads::default(),
             peers: PeerReports::default(),
+            clients: ClientReports::default(),
             scaler: Scaler::new(now),
             gateways: Gateways::take_over(model, now),
             unreachable: UnreachableReports::default(),

@@ -1,5 +1,6 @@
 //! The reports of agents and gateways. They are only in the leader's memory.
 
+pub(crate) mod clients;
 pub mod former;
 pub mod gateways;
 pub(crate) mod jobs;

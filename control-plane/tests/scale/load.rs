@@ -105,6 +105,7 @@ pub(crate) async fn report_as_gateway(
         let report = GatewayReport {
             run: "gateway",
             counts: &[],
+            clients: &[],
             linked: None,
             unreachable: &[],
             ends: false,

@@ -5,12 +5,14 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use mosec_telemetry::{Counters, Histograms, MetricsRegistry};
 use mosec_types::recent::RevisionRates;
 use mosec_types::topology::Deployment;
+use mosec_types::traffic::Counts;
 use mosec_types::{ErrorCode, PipelineSpec, Revision, RouteIndex, Span, SpanKind, Topology};
 use prometheus::{Histogram, HistogramOpts, IntCounter};
 
@@ -266,6 +268,16 @@ impl RevisionMetrics {
     /// Returns the number of successful requests, without jobs.
     pub(crate) fn responses_to_clients(&self) -> u64 {
         self.latency.get_sample_count()
+    }
+
+    /// Counts the successes and server errors of requests that are no jobs.
+    pub(crate) fn clients(&self) -> Counts {
+        let errors = self.traffic.errors_of_clients.load(Ordering::Relaxed);
+        Counts {
+            requests: self.responses_to_clients() + errors,
+            errors,
+            slow: 0,
+        }
     }
 
     /// Returns the recent rates, or `None` if the revision is idle.

@@ -13,7 +13,9 @@ pub(crate) struct Traffic {
     errors: AtomicU64,
     slow: AtomicU64,
     /// The `errors` without those of jobs.
-    pub(crate) errors_of_clients: AtomicU64,
+    pub(super) errors_of_clients: AtomicU64,
+    /// The requests to other gateways, without jobs.
+    pub(crate) other_clients: parking_lot::Mutex<Counts>,
 }
 
 impl Traffic {

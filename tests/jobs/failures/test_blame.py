@@ -4,6 +4,7 @@ import itertools
 import json
 import re
 import sys
+import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -190,6 +191,19 @@ def test_single_jobs_leave_the_node_that_an_idle_gateway_prefers(rig: Rig, tmp_p
             break
         broken.unlink()
     assert hits(broken)
+
+
+@pytest.mark.long
+def test_job_waits_while_the_clients_of_another_gateway_fail(rig: Rig, tmp_path: Path) -> None:
+    (broken := tmp_path / "broken").touch()
+    rig.serve(stage=STAGE | {"env": {"BROKEN": str(broken)}})
+    rig.add_gateway(2, "--run-jobs=false")
+    # Without the clients, the job would fail after about 4 s.
+    job, repair = Job(rig, {"n": 1}), time.monotonic() + 12
+    rig.wait_until(lambda: fetch(f"{rig.url}/p", b'{"n": 2}').status >= 500 and time.monotonic() > repair, "the outage")
+    broken.unlink()
+    assert Job(rig, {"n": 3}).result() == 3
+    assert job.result() == 1
 
 
 def test_good_file_passes_the_suspects_of_another(tmp_path: Path) -> None:

@@ -42,8 +42,8 @@ pub(crate) async fn report(
         let problem = format!("expected at most {MAX_BUILD_BYTES} bytes, found {}", build.len());
         return Err(invalid("build", problem));
     }
-    if message.revisions.len() > MAX_REVISIONS {
-        let found = message.revisions.len();
+    let found = message.revisions.len().max(message.clients.len());
+    if found > MAX_REVISIONS {
         return Err(invalid(
             "revisions",
             format!("expected at most {MAX_REVISIONS}, found {found}"),
@@ -70,8 +70,13 @@ pub(crate) async fn report(
     let leads = api.handle.leading_term().is_some();
     let model = api.model.borrow().clone();
     if leads && api.leadership.record_gateway_report(&model, report) {
+        let own = parse_counts(&message.clients);
+        let others = api
+            .leadership
+            .modify(|state| state.clients.exchange(&message.gateway, own, Instant::now()));
         return Ok(Response::new(proto::TrafficAck {
             unready: unready_stages(api),
+            other_clients: others.into_iter().flatten().map(Into::into).collect(),
         }));
     }
     api.forward(api.handle.leader(), request).await
@@ -93,15 +98,7 @@ fn unready_stages(api: &Api) -> Vec<proto::StageRef> {
 }
 
 fn parse_counts(revisions: &[proto::RevisionTraffic]) -> BTreeMap<Revision, Counts> {
-    let of_revision = |traffic: &proto::RevisionTraffic| {
-        let counts = Counts {
-            requests: traffic.requests,
-            errors: traffic.errors,
-            slow: traffic.slow,
-        };
-        (Revision(traffic.revision), counts)
-    };
-    revisions.iter().map(of_revision).collect()
+    revisions.iter().map(proto::RevisionTraffic::parse).collect()
 }
 
 /// Returns the unreachable nodes in a gateway's report or an agent's heartbeat. Ignores invalid and surplus

@@ -20,7 +20,7 @@ pub use calls::backup::BackupStream;
 pub use calls::bundles::{BUNDLE_CALL_TIMEOUT, BUNDLE_TIMEOUT, bundle_chunks, collect_bundle};
 pub use calls::credentials::{LIMITED_ROLE_REMARK, NEVER_MS, TokenSpec, UNLIMITED_USES};
 pub use calls::logs::{LogRequest, MAX_CHUNK_BYTES, MAX_POSITIONS};
-pub use calls::reports::GatewayReport;
+pub use calls::reports::{GatewayAck, GatewayReport};
 pub use calls::secrets::{MAX_SECRET_BYTES, SecretValue};
 pub use checksum::{RunningChecksum, topology_checksum};
 pub use client::{ClientConfig, ControlClient, ControlError, is_revoked, with_cause};

@@ -225,10 +225,14 @@ impl Lane {
         let load = Load {
             running: self.running.total(),
             max_running: self.pace.limit_for_repeats(capacity, self.running.total(), now),
-            clients: route.as_ref().map_or_else(Clients::default, |it| Clients {
-                successes: it.metrics.responses_to_clients(),
-                failures: it.metrics.traffic.errors_of_clients.load(Ordering::Relaxed),
-                are_like_jobs: it.pipeline.routes.len() == 1 && !it.is_engine(),
+            clients: route.as_ref().map_or_else(Clients::default, |it| {
+                let (own, others) = (it.metrics.clients(), *it.metrics.traffic.other_clients.lock());
+                let failures = own.errors + others.errors;
+                Clients {
+                    successes: (own.requests + others.requests).saturating_sub(failures),
+                    failures,
+                    are_like_jobs: it.pipeline.routes.len() == 1 && !it.is_engine(),
+                }
             }),
             has_backlog: self.held().ready.total() > 0 || now < self.woken_at + BACKLOG_MEMORY,
             is_cluster: !self.common.shared.config.is_script,

@@ -15,6 +15,8 @@ pub struct GatewayReport<'a> {
     pub run: &'a str,
     /// Request counts of each revision since the gateway started.
     pub counts: &'a [(Revision, Counts)],
+    /// The same without jobs, for the revisions that accept jobs.
+    pub clients: &'a [(Revision, Counts)],
     /// Nodes that the gateway cannot reach, up to [`MAX_UNREACHABLE`](mosec_types::reach::MAX_UNREACHABLE).
     pub unreachable: &'a [Unreachable],
     /// Nodes that respond on its links. `None` if they are unknown.
@@ -27,19 +29,53 @@ pub struct GatewayReport<'a> {
     pub metrics_use_tls: bool,
 }
 
-impl ControlClient {
-    /// Sends a gateway's report to the leader. Returns the stages without a ready replica, for revisions that
-    /// serve requests.
-    pub async fn report_traffic(&self, report: &GatewayReport<'_>) -> Result<Vec<StageKey>, ControlError> {
-        let of_revision = |(revision, counts): &(Revision, Counts)| proto::RevisionTraffic {
-            revision: revision.0,
-            requests: counts.requests,
-            errors: counts.errors,
-            slow: counts.slow,
+/// The leader's response to a [`GatewayReport`].
+#[derive(Debug)]
+pub struct GatewayAck {
+    /// The stages without a ready replica, for revisions that serve requests.
+    pub unready: Vec<StageKey>,
+    /// The sums of [`GatewayReport::clients`] of the other gateways.
+    pub other_clients: Vec<(Revision, Counts)>,
+}
+
+impl From<(Revision, Counts)> for proto::RevisionTraffic {
+    fn from(
+        (
+            Revision(revision),
+            Counts {
+                requests,
+                errors,
+                slow,
+            },
+        ): (Revision, Counts),
+    ) -> Self {
+        Self {
+            revision,
+            requests,
+            errors,
+            slow,
+        }
+    }
+}
+
+impl proto::RevisionTraffic {
+    pub fn parse(&self) -> (Revision, Counts) {
+        let counts = Counts {
+            requests: self.requests,
+            errors: self.errors,
+            slow: self.slow,
         };
+        (Revision(self.revision), counts)
+    }
+}
+
+impl ControlClient {
+    /// Sends a gateway's report to the leader.
+    pub async fn report_traffic(&self, report: &GatewayReport<'_>) -> Result<GatewayAck, ControlError> {
         let request = proto::TrafficReport {
             gateway: report.run.to_owned(),
-            revisions: report.counts.iter().map(of_revision).collect(),
+            revisions: report.counts.iter().map(|&it| it.into()).collect(),
+            clients: report.clients.iter().map(|&it| it.into()).collect(),
             name: String::new(),
             unreachable: report.unreachable.iter().map(Into::into).collect(),
             linked: report.linked.map(Into::into),
@@ -50,7 +86,18 @@ impl ControlClient {
             metrics_address: report.metrics_address.map(str::to_owned),
             metrics_use_tls: report.metrics_use_tls,
         };
-        let unready = self.call(request).await?.unready;
-        Ok(unready.into_iter().filter_map(proto::StageRef::to_key).collect())
+        let ack = self.call(request).await?;
+        Ok(GatewayAck {
+            unready: ack
+                .unready
+                .into_iter()
+                .filter_map(proto::StageRef::to_key)
+                .collect(),
+            other_clients: ack
+                .other_clients
+                .iter()
+                .map(proto::RevisionTraffic::parse)
+                .collect(),
+        })
     }
 }
