@@ -230,6 +230,24 @@ fn apply_flags(spec: &mut PipelineSpec, args: &SpecOptions) -> Result {
             spec.drain_time()
         ));
     }
+    for stage in spec.stages.iter().filter(|it| it.sessions().is_some()) {
+        let words = Vec::from_iter(stage.engine.iter().flat_map(|it| it.command.split([' ', '='])));
+        if words
+            .windows(2)
+            .any(|pair| pair[0] == "--workers" && pair[1] != "1")
+        {
+            print_to_stderr(&format!(
+                "warning: stage {}: `sessions` cannot choose among the processes of --workers: use `replicas`\n",
+                stage.name
+            ));
+        }
+    }
+    for route in spec.routes.iter().filter(|it| it.path.ends_with("/*")) {
+        print_to_stderr(&format!(
+            "warning: route {}: `*` is no wildcard: remove it, because an engine gets all paths below its route\n",
+            route.path
+        ));
+    }
     for text in spec.describe_raised_timeouts() {
         print_to_stderr(&format!("note: {text}\n"));
     }
