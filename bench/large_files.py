@@ -71,7 +71,7 @@ def main() -> None:
     parser.add_argument("--mb", type=int, default=300, help="size of a video")
     parser.add_argument("--videos", type=int, default=4, help="videos at the same time")
     args = parser.parse_args()
-    print("| Videos | Time | Growth | Median / p99 alone | Beside the videos | Ratio of medians |")
+    print("| Videos | Time | Growth | Median / p99 without videos | Beside the videos | Ratio of medians |")
     print("|---|--:|--:|--:|--:|--:|")
     verdicts = [measure(args.venv, args.mb * 10**6, args.videos, as_job) for as_job in (False, True)]
     if not all(verdicts):

@@ -1,4 +1,4 @@
-//! Tells each gateway how the clients of the others fare. It uses that to tell bad jobs from a broken service (ADR 82).
+//! Adds up the results of clients across gateways, which distinguish bad jobs from a broken service (ADR 82).
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -99,7 +99,7 @@ pub(crate) fn of_limit(code: ErrorCode, route: &Route) -> Option<String> {
 pub(crate) fn of_size(max_bytes: u64) -> String {
     if max_bytes >= MAX_CLUSTER_REQUEST_BYTES {
         return format!(
-            "the limit is {max_bytes} bytes, and a cluster allows no higher `max_request_size`: split the data, send its URL, or raise --max-request-size of a script that runs alone"
+            "the limit is {max_bytes} bytes, and a cluster allows no higher `max_request_size`: split the data, send its URL, or raise --max-request-size of `python server.py`"
         );
     }
     format!(

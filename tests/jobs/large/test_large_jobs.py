@@ -73,9 +73,9 @@ def test_files_follow_repeated_retried_cancelled_and_deleted_jobs(tmp_path, job_
 def test_the_same_script_runs_a_folder_of_videos_alone_and_on_a_cluster(tmp_path, size):
     (folder := tmp_path / "videos").mkdir()
     (folder / "a.mp4").write_bytes(data := video(size))
-    with rig.serve(rig.SCRIPT, "--job-store=jobs.db") as cluster, Service(tmp_path, rig.SCRIPT) as alone:
-        check(Client(alone.url).result(Client(alone.url).submit(data, "/raw")), data)
-        check(alone.post("/raw", data), data)
+    with rig.serve(rig.SCRIPT, "--job-store=jobs.db") as cluster, Service(tmp_path, rig.SCRIPT) as script:
+        check(Client(script.url).result(Client(script.url).submit(data, "/raw")), data)
+        check(script.post("/raw", data), data)
         cluster.mosectl("batch", f"{cluster.url}/typed", folder, tmp_path / "results.jsonl")
         assert [path.read_bytes() == data for path in tmp_path.glob("results*/*.mp4")] == [True]
         wait_for_size(cluster, 0)
