@@ -209,6 +209,9 @@ def test_a_field_returns_in_a_url_a_body_a_websocket_or_a_job(tmp_path: Path) ->
                 wait_until(lambda result=result: fetch(result).status == 200, "the job has found its session")
         task = json.loads(fetch(f"{url}/begin").body)
         assert task["status_url"] == f"/field/use/{task['task_id']}" and "-mosec-" not in task["file"]
+        accepted = fetch(f"{url}/begin?accepted")
+        for link in (service.url + accepted.headers["location"], url + json.loads(accepted.body)["url"]):
+            assert "-mosec-" in link and fetch(link).status == 200
         endpoint = fetch(f"{url}/begin?events").body.split()[-1].decode()
         assert [fetch(url + endpoint).status for _ in range(4)] == [200] * 4
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use hyper::HeaderMap;
-use hyper::header::COOKIE;
+use hyper::header::{COOKIE, HeaderValue};
 use hyper::http::request::Parts;
 use memchr::memmem;
 use mosec_dispatch::pin::{self, Owner};
@@ -78,6 +78,19 @@ pub(super) struct FieldEditor {
 }
 
 impl FieldEditor {
+    /// Adds the owner to the end of a link below the route, because the head leaves before the body names the ID.
+    pub(super) fn edit_location(&self, location: &mut HeaderValue) {
+        let url = location.to_str().unwrap_or_default();
+        let is_below =
+            self.links.iter().any(|link| url.starts_with(link)) && !self.links.iter().any(|link| url == link);
+        if is_below
+            && !url.contains('#')
+            && let Ok(edited) = format!("{url}{SEPARATOR}{}", self.owner).try_into()
+        {
+            *location = edited;
+        }
+    }
+
     /// Returns the ends of an ID in links such as `/status/ID`.
     fn find_in_links(&self, json: &[u8], id: &str) -> Vec<usize> {
         let is_in_link = |&at: &usize| {

@@ -19,6 +19,8 @@ async def begin(request: Request) -> Response:
     SESSIONS.add(name := str(uuid.uuid4()))
     if "events" in request.query_params:
         return Response(f"event: endpoint\r\ndata: /use?task_id={name}\r\n\r\n", media_type="text/event-stream")
+    if "accepted" in request.query_params:
+        return JSONResponse({"task_id": name, "url": f"/use/{name}"}, 202, {"location": f"/field/use/{name}?a=1"})
     links = {"status_url": f"/field/use/{name}", "file": f"https://storage.invalid/field/{name}"}
     return JSONResponse(PROCESS | links | {"task_id": name}, headers={"mcp-session-id": name})
 

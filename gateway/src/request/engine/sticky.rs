@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use hyper::header::{
     ACCEPT, ACCEPT_ENCODING, ACCESS_CONTROL_EXPOSE_HEADERS, CACHE_CONTROL, CONTENT_TYPE, HeaderName,
-    HeaderValue, SET_COOKIE, USER_AGENT,
+    HeaderValue, LOCATION, SET_COOKIE, USER_AGENT,
 };
 use hyper::{HeaderMap, Method, StatusCode, Uri};
 use mosec_dispatch::pin::{self, Owner};
@@ -169,6 +169,7 @@ pub(super) fn add_owner(
         response = edited_body::edit(response, owner);
     }
     let has_json = is_json(response.headers()) || response::has_events(&response);
+    let begins_task = matches!(response.status(), StatusCode::CREATED | StatusCode::ACCEPTED);
     let is_whole = response.status() != StatusCode::PARTIAL_CONTENT;
     let headers = response.headers_mut();
     match route.sessions() {
@@ -186,25 +187,35 @@ pub(super) fn add_owner(
                 headers.append(ACCESS_CONTROL_EXPOSE_HEADERS, name);
             }
         }
-        Some(Sessions::Field(name)) if has_json && is_whole => {
-            let host = request.head.uri.authority().map(|it| it.as_str());
-            let host = host
-                .or_else(|| request.head.headers.get("host")?.to_str().ok())
-                .unwrap_or_default();
-            let origins = [String::new(), format!("http://{host}"), format!("https://{host}")];
-            let links = origins.map(|origin| format!("{origin}{}", route.path)).into();
-            return edited_body::edit(
-                response,
-                FieldEditor {
-                    name: name.clone(),
-                    links,
-                    owner,
-                },
-            );
+        Some(Sessions::Field(name)) => {
+            let (name, links) = (name.clone(), own_links(route, request));
+            let editor = FieldEditor { name, links, owner };
+            if let Some(location) = headers.get_mut(LOCATION).filter(|_| begins_task) {
+                editor.edit_location(location);
+            }
+            if has_json && is_whole {
+                return edited_body::edit(response, editor);
+            }
         }
         _ => {}
     }
     response
+}
+
+/// Returns the starts of the URLs that lead back to the route. An app may not know the prefix that `strip` removes.
+fn own_links(route: &Route, request: &Inbound) -> Vec<String> {
+    let (head, path) = (&request.head, &route.path);
+    let host = head.uri.authority().map(|it| it.as_str());
+    let host = host
+        .or_else(|| head.headers.get("host")?.to_str().ok())
+        .unwrap_or_default();
+    let stripped = path.strip_prefix(&route.strip).filter(|it| !it.is_empty());
+    vec![
+        path.clone(),
+        stripped.unwrap_or("/").into(),
+        format!("http://{host}{path}"),
+        format!("https://{host}{path}"),
+    ]
 }
 
 /// Deletes the cookie if its session is lost or cannot even serve a page, so that the next request begins a new one.
