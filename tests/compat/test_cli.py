@@ -47,6 +47,7 @@ KEYWORD_PARAMETERS += ["delivery=None", "max_wait=None", "preload=None"]
                 "CallError",
                 "Context",
                 "Done",
+                "FileResponse",
                 "HTTPError",
                 "Handle",
                 "Response",

@@ -113,6 +113,15 @@ def test_an_invented_id_or_cookie_reaches_no_other_pipeline_or_stage(cluster: Cl
         assert valid in fetch(f"{cluster.url}/cookie/x", headers={"cookie": f"{name}={value}"}).headers["set-cookie"]
 
 
+def test_a_session_needs_a_key_once_its_route_does(cluster: Cluster) -> None:
+    cluster.deploy(manifest("header", replicas=1))
+    session, key = Session(cluster.url, "header"), cluster.mosectl("key", "create", "--name=app").strip()
+    cluster.deploy(manifest("header", replicas=1, keys="required"))
+    assert [session.send(url).status for url in cluster.urls] == [401, 401]
+    session.headers["authorization"] = f"Bearer {key}"
+    session.check(*cluster.urls)
+
+
 def test_idle_sessions_outlast_scaling_down_a_canary_and_an_update(cluster: Cluster) -> None:
     cluster.deploy(manifest("header"))
     old = one_of_each(cluster.url, "header")
