@@ -52,6 +52,8 @@ SHARED = {
 }
 # Flags of pip and of engines.
 FOREIGN = {"--daemon", "--extra-index-url", "--find-links", "--hash", "--index-url", "--pre", "--trusted-host"}
+# Flags of the tools for conda, and of Uvicorn.
+FOREIGN |= {"--channel", "--explicit", "--file", "--from-history", "--md5", "--platform", "--workers"}
 # Flags of kubectl, for which mosectl names its own command.
 FOREIGN |= {"--dry-run", "--to-revision"}
 # The boundary in the forms of `mosectl batch`.

@@ -137,6 +137,7 @@ _NAMES = {
         "_requests.typed",
         "_responses.complete:mime_of",
         "_service.openapi",
+        "engine_paths=_service.routes:to_paths",
         "worker:SSEWorker",
         "worker:header_names",
     ],
