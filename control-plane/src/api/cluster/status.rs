@@ -173,12 +173,7 @@ fn deployment_status(
     let traffic = leader_state
         .map(|leader_state| leader_state.traffic.counts(revision))
         .unwrap_or_default();
-    let to_message = |counts: mosec_types::traffic::Counts| proto::RevisionTraffic {
-        revision: revision.0,
-        requests: counts.requests,
-        errors: counts.errors,
-        slow: counts.slow,
-    };
+    let to_message = |counts| proto::RevisionTraffic::from((revision, counts));
     let wait_reason =
         leader_state.and_then(|leader_state| leader_state.wait_reason(model, rollout, Instant::now()));
     let deployment = &rollout.deployment;

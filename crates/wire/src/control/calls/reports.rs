@@ -39,21 +39,12 @@ pub struct GatewayAck {
 }
 
 impl From<(Revision, Counts)> for proto::RevisionTraffic {
-    fn from(
-        (
-            Revision(revision),
-            Counts {
-                requests,
-                errors,
-                slow,
-            },
-        ): (Revision, Counts),
-    ) -> Self {
+    fn from((revision, counts): (Revision, Counts)) -> Self {
         Self {
-            revision,
-            requests,
-            errors,
-            slow,
+            revision: revision.0,
+            requests: counts.requests,
+            errors: counts.errors,
+            slow: counts.slow,
         }
     }
 }
