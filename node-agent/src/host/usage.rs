@@ -122,7 +122,7 @@ fn read_totals(groups: &BTreeSet<u32>) -> BTreeMap<u32, Total> {
 fn group_and_ticks(stat: &str) -> Option<(u32, u64)> {
     // The name of the process is in brackets, and may contain spaces and brackets itself.
     let (_, fields) = stat.rsplit_once(") ")?;
-    let fields: Vec<_> = fields.split(' ').collect();
+    let fields: Vec<_> = fields.split_ascii_whitespace().take(15).collect();
     let ticks = fields.get(11..15)?.iter().map(|field| field.parse::<u64>().ok());
     Some((fields.get(2)?.parse().ok()?, ticks.sum::<Option<_>>()?))
 }
