@@ -20,6 +20,7 @@ if sys.version_info < (3, 11):  # the stable ABI supports the buffer protocol si
     raise ImportError("mosec-cluster needs Python 3.11 or later")
 
 from mosec import _old_names
+from mosec._batching.keys import batch_key
 from mosec._calls.handle import Handle
 from mosec._hints.exceptions import explain_exit as _explain_exit
 from mosec._options.secret import Secret
@@ -52,6 +53,7 @@ __all__ = [
     "Upload",
     "ValidationError",
     "Worker",
+    "batch_key",
     "get_logger",
 ]
 

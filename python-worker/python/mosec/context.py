@@ -64,7 +64,8 @@ class Context:
     thread-safe, fast enough for a loop, and can be called after the response has been sent.
     """
 
-    __slots__ = ("_header_names", "_headers", "_reporter", "_state")
+    __slots__ = ("_batch_key", "_header_names", "_headers", "_reporter", "_state")
+    _batch_key: Any
 
     def __init__(self, state: Any = None, header_names: Collection[str] = (), **old_names: Any) -> None:
         """`state`: a `RequestState` of either kind. `header_names`: the worker's `request_headers`, in lower case."""
@@ -84,6 +85,19 @@ class Context:
     def job_id(self) -> str | None:
         """The job's id, or `None` for an ordinary request. All attempts share it, so it can name checkpoints."""
         return None if _progress.send is None else _parse_headers(self._state.headers(), ("@job",)).get("@job")
+
+    @property
+    def batch_key(self) -> Any:
+        """The key that all items of this call of `forward` share, or `None` if no method has `@batch_key`."""
+        return getattr(self, "_batch_key", None)
+
+    @property
+    def key_name(self) -> str | None:
+        """The name of the API key that the gateway has checked, or `None` if the route needs none.
+
+        Unlike a header, a client cannot choose it. Later stages, callees and jobs get it too.
+        """
+        return _parse_headers(self._state.headers(), ("@key-name",)).get("@key-name")
 
     @property
     def path(self) -> str:

@@ -26,6 +26,8 @@ const ARENA_PARTS: usize = 16;
 #[derive(Serialize)]
 pub(crate) struct OpenLimits {
     pub(crate) requests: usize,
+    /// Replaces `requests` while the worker has several batch keys, because each needs enough requests for a group.
+    requests_with_keys: usize,
     bytes: usize,
     /// Estimated number of other nodes, at least one. The worker keeps its share of the lists of a batch.
     other_nodes: usize,
@@ -45,6 +47,7 @@ impl OpenLimits {
         let nodes = (stage.replicas as usize).div_ceil(pool.state.lock().replicas.len().max(1));
         pool.may_retry().then_some(Self {
             requests: requests.min(pool.spec.capacity as usize),
+            requests_with_keys: MAX_OPEN_REQUESTS.min(pool.spec.capacity as usize),
             bytes: arena_bytes / ARENA_PARTS,
             other_nodes: nodes.max(2) - 1,
         })

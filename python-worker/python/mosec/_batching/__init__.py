@@ -1,5 +1,5 @@
 """Runs workers that get batches. Start at `batch_loop`.
 
-A batch may need several calls of `forward`: groups of similar cost, or halves after a lack of memory (ADR 35).
-Between these calls, later batches can overtake it (ADR 67).
+A batch may need several calls of `forward`: groups of similar cost, halves after a lack of memory (ADR 35), or one
+for each key (ADR 88). Between these calls, later batches can overtake it (ADR 67).
 """

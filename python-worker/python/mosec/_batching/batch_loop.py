@@ -48,7 +48,8 @@ class BatchLoop:
         self._channel = channel
         # The clients of an `SSEWorker` would get its events twice.
         self.may_repeat = may_repeat and not isinstance(worker, SSEWorker)
-        self._needs_groups = needs_groups(worker)
+        self.keys = forward.keys if forward.keys.methods else None
+        self._needs_groups = needs_groups(worker) or self.keys is not None
         self._label = worker_label(worker)
         self._batching = worker.max_batch_size > 1
         self._forward = forward

@@ -6,6 +6,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from mosec import _old_names
+from mosec._batching.keys import BatchKeys, SharedKey
 from mosec._requests.signatures import takes_context
 from mosec.context import Context
 from mosec.worker import Worker
@@ -27,6 +28,7 @@ class Forward(_old_names.ForwardMethods):
         self._is_async = inspect.iscoroutinefunction(worker.forward)
         self._batching = worker.max_batch_size > 1
         self.takes_context = takes_context(worker.forward)
+        self.keys = BatchKeys(worker)
 
     def call(self, data: Any, ctx: Any = None) -> Any:
         """Calls `forward` with the data, and with `ctx` if `takes_context`. Looks up the method each time, because
@@ -35,7 +37,16 @@ class Forward(_old_names.ForwardMethods):
         return self.run_coroutine(result) if self._is_async else result
 
     def warm_up(self, example: Any) -> None:
-        """Calls `forward` with an example and empty contexts."""
+        """Calls `forward` with an example and empty contexts, once for each batch key."""
+        if self.keys.methods and self._batching:
+            groups: dict[SharedKey, list[Any]] = {}
+            for item in example:
+                groups.setdefault(self.keys.of(item, Context()), []).append(item)
+            for key, items in groups.items():
+                context = Context()
+                context._batch_key = key.value
+                self.call(items, [context] * len(items))
+            return
         is_list = self.takes_context and self._batching
         self.call(example, [Context() for _ in example] if is_list else Context())
 

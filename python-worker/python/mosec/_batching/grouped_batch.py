@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, Any
 from mosec import _progress
 from mosec._batching import items
 from mosec._batching.groups import Item, ItemQueue
+from mosec._batching.keys import SharedKey
 from mosec._batching.open_batches import OpenBatches, OpenLimits, OpenRequest, Received
 from mosec._batching.out_of_memory import is_out_of_memory
 from mosec._process import gpu_errors
 from mosec._responses.failure import FAILURES
 from mosec.errors import MosecTimeoutError
 from mosec.response import Response
+from mosec.worker import splits
 
 if TYPE_CHECKING:
     from mosec._batching.batch_loop import BatchLoop
@@ -44,6 +46,9 @@ class GroupedBatches:
         self._moved_groups = 0.0
         #: Long lists that wait for the successor of this process. Their items are not in the queue.
         self._late: list[OpenRequest] = []
+        #: The batch key of the latest group, and the key against whose time limit it counts.
+        self._key: SharedKey | None = None
+        self._timed_key: SharedKey | None = None
 
     def add(self, number: int, payloads: Iterable[tuple[int, tuple[int, Any]]], ran_for: float | None = None) -> None:
         """Adds a batch. `payloads`: positions with flags and payloads. `ran_for`: seconds of a call that has failed."""
@@ -53,7 +58,7 @@ class GroupedBatches:
         ]
         self._open.add(number, requests)
         self._moved_groups = 0.0
-        self._open.batches[number].seconds = ran_for or 0.0
+        self._open.batches[number].seconds[None] = ran_for or 0.0
         # After an error in a shared group, only a repetition shows which batch has caused it.
         if not self._loop.may_repeat or requests[0].flags & _ALONE:
             self._queue.separate[number] = self._max_size
@@ -86,9 +91,11 @@ class GroupedBatches:
         requests = self._open.requests.values()
         for request in [request for request in requests if request.context.cancelled()]:
             self._finish(request, _EXPIRED)
-        for number in [number for number, batch in self._open.batches.items() if batch.seconds >= self._loop.timeout]:
+        key, timeout = self._timed_key, self._loop.timeout
+        for number in [number for number, batch in self._open.batches.items() if batch.seconds.get(key, 0) >= timeout]:
             error = MosecTimeoutError(f"{self._loop.timeout_error()} for all calls of one batch")
-            self._fail([request for request in requests if request.key[0] == number], error)
+            if slow := [each for each in requests if each.key[0] == number and (not key or key in each.batch_keys)]:
+                self._fail(slow, error)
         self._give_back_late()
         self._open.send_responses()
         if reason := self._loop.fatal_reason:
@@ -105,11 +112,13 @@ class GroupedBatches:
             request.data = self._loop.decode_for_batch(request.flags, request.payload)
             request.items, request.results = items.split(self._worker, request.data), {}
             costs = items.costs(self._worker, request.items, len(request.payload))
+            if keys := self._loop.keys:
+                request.batch_keys = [keys.of(item, request.context) for item in request.items]
         except FAILURES as error:
             self._fail([request], error)
         else:
             if not (request.flags & (_MOVABLE | _LATE) and self._leave_for_other_worker(request, costs)):
-                self._queue.add(request.key, costs)
+                self._queue.add(request.key, costs, request.batch_keys)
                 self._finish_if_complete(request)
 
     def _leave_for_other_worker(self, request: OpenRequest, costs: list[float]) -> bool:
@@ -168,6 +177,12 @@ class GroupedBatches:
         requests, numbers = [self._open.requests[key] for _, key, _ in group], [key[0] for _, key, _ in group]
         for request in requests:
             request.has_started = True
+        if self._loop.keys:
+            self._key = requests[0].batch_keys[group[0][2]]
+            # Without reports of turns, the node agent limits the time of the whole batch.
+            self._timed_key = self._key if self._limits else None
+            for request in requests:
+                request.context._batch_key = self._key.value
         self._select(requests)
         self._open.begin_turn(numbers)
         started_at = time.monotonic()
@@ -175,7 +190,7 @@ class GroupedBatches:
             return self._loop.forward_group([self._open.requests[key].items[index] for _, key, index in group])
         finally:
             self._loop.group_seconds = time.monotonic() - started_at
-            self._open.add_time(numbers, self._loop.group_seconds)
+            self._open.add_time(numbers, self._timed_key, self._loop.group_seconds)
 
     def _handle_failure(self, group: list[Item], error: BaseException) -> None:
         """Fails the requests of a group, or arranges that its items run again in other groups."""
@@ -183,18 +198,24 @@ class GroupedBatches:
         runs_in_halves = self._loop.should_halve(error)
         if runs_in_halves or is_out_of_memory(error):
             # If an item fails alone, it was the cause, and groups without it may be as large as before.
-            self._queue.separate.update(dict.fromkeys(numbers, half if len(group) > 1 else self._max_size))
+            self._separate(numbers, half if len(group) > 1 else self._max_size)
         if runs_in_halves:
             return
-        if len(numbers) == 1:
+        # Whole requests with one key fail together like a batch. Otherwise, each would try to load a broken model.
+        if len(numbers) == 1 or (self._key and not splits(self._worker)):
             self._queue.take(group)
             self._fail(self._requests_of(group), error)
             return
         # A list meets many other requests, and must not fail with one of them. This happens once for each batch.
         self._loop.report_shared_error(error)
+        self._separate(numbers, self._max_size)
         for number in numbers:
-            self._queue.separate[number] = self._max_size
-            self._open.batches[number].seconds = 0.0
+            self._open.batches[number].seconds[self._timed_key] = 0.0
+
+    def _separate(self, numbers: Iterable[int], max_size: int) -> None:
+        """Gives each of these batches its own groups for the key of the latest group."""
+        for number in numbers:
+            self._queue.separate_keys.setdefault(number, {})[self._key] = max_size
 
     def _restore_items(self, group: list[Item]) -> None:
         """Decodes the requests again whose items a failed call may have modified.
@@ -246,3 +267,4 @@ class GroupedBatches:
         self._queue.discard(request.key)
         if request.key[0] not in self._open.batches:
             self._queue.separate.pop(request.key[0], None)
+            self._queue.separate_keys.pop(request.key[0], None)

@@ -2,7 +2,7 @@
 
 import bisect
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from operator import itemgetter
 
@@ -22,15 +22,16 @@ _cost = itemgetter(0)
 @dataclass(slots=True)
 class _Request:
     batch: int
-    #: The items without a result, cheapest first, and the sum of their costs.
-    items: list[Item]
+    #: The items without a result, by batch key and cheapest first, their number, and the sum of their costs.
+    items: dict[Hashable, list[Item]]
+    count: int
     cost: float
     #: Whether the whole request was at most the work of one group.
     is_short: bool
 
     def rank(self) -> tuple[float, ...]:
         """Short requests come first, by arrival. Lists follow by their remaining work."""
-        return (0, self.batch, self.cost) if self.is_short else (1, self.cost, len(self.items))
+        return (0, self.batch, self.cost) if self.is_short else (1, self.cost, self.count)
 
 
 class ItemQueue:
@@ -38,6 +39,7 @@ class ItemQueue:
 
     Each group is formed around one request: that with the best rank, or one of the oldest batch if the previous group
     was not. So a list delays a short request by one group, and the oldest batch gets at least every second group.
+    All items of a group have the same batch key, which is `None` for a worker without keys.
     """
 
     def __init__(self, max_size: int, max_cost: float) -> None:
@@ -47,13 +49,18 @@ class ItemQueue:
         self._is_turn_of_oldest = False
         #: Batches that share no group with others, and the maximum size of their groups.
         self.separate: dict[int, int] = {}
+        #: The same for single batch keys of a batch, so that the errors of one key do not shrink the groups of others.
+        self.separate_keys: dict[int, dict[Hashable, int]] = {}
 
-    def add(self, key: Key, costs: Sequence[float]) -> None:
+    def add(self, key: Key, costs: Sequence[float], batch_keys: Sequence[Hashable] = ()) -> None:
         """Adds the items of a request, or replaces them."""
         if items := sorted((cost, key, index) for index, cost in enumerate(costs)):
             total = sum(costs)
-            is_short = len(items) <= self._max_size and total <= self._max_cost
-            self._requests[key] = _Request(key[0], items, total, is_short)
+            by_key: dict[Hashable, list[Item]] = {} if batch_keys else {None: items}
+            for item in items if batch_keys else ():
+                by_key.setdefault(batch_keys[item[2]], []).append(item)
+            is_short = len(items) <= self._max_size and total <= self._max_cost and len(by_key) == 1
+            self._requests[key] = _Request(key[0], by_key, len(items), total, is_short)
 
     def count_groups(self, items: int, cost: float) -> float:
         """Estimates the number of groups for items with this total cost."""
@@ -62,7 +69,7 @@ class ItemQueue:
     def groups_of_lists(self) -> float:
         """Estimates the number of groups that the unfinished lists still need."""
         lists = (request for request in self._requests.values() if not request.is_short)
-        return sum(self.count_groups(len(request.items), request.cost) for request in lists)
+        return sum(self.count_groups(request.count, request.cost) for request in lists)
 
     def discard(self, key: Key) -> None:
         self._requests.pop(key, None)
@@ -70,23 +77,31 @@ class ItemQueue:
     def next_group(self) -> list[Item]:
         """Returns the items to run next, cheapest first. They stay in the queue, which must not be empty."""
         first = self._first()
-        others = sorted(self._requests.values(), key=_Request.rank)
-        if first.batch in self.separate:
+        key, own = next(iter(first.items.items()))
+        others = sorted([other for other in self._requests.values() if key in other.items], key=_Request.rank)
+        separate = self.separate | {batch: sizes[key] for batch, sizes in self.separate_keys.items() if key in sizes}
+        if first.batch in separate:
             others = [other for other in others if other.batch == first.batch]
-        elif self.separate:
-            others = [other for other in others if other.batch not in self.separate]
-        group = _Group(first.items, self.separate.get(first.batch, self._max_size), self._max_cost)
-        group.fill(other.items for other in others if other.is_short)
-        group.fill(other.items for other in others if not other.is_short)
+        elif separate:
+            others = [other for other in others if other.batch not in separate]
+        group = _Group(own, separate.get(first.batch, self._max_size), self._max_cost)
+        group.fill(other.items[key] for other in others if other.is_short)
+        group.fill(other.items[key] for other in others if not other.is_short)
         return sorted(group.items, key=_cost)
 
     def take(self, group: list[Item]) -> None:
         """Removes the result of `next_group`."""
-        self._is_turn_of_oldest = self._first().batch != min(self._requests)[0]
+        first = self._first()
+        key = next(iter(first.items))
+        self._is_turn_of_oldest = first.batch != min(self._requests)[0]
         for item in group:
             request = self._requests[item[1]]
-            del request.items[bisect.bisect_left(request.items, item)]
+            items = request.items[key]
+            del items[bisect.bisect_left(items, item)]
+            request.count -= 1
             request.cost -= item[0]
+            if not items:
+                del request.items[key]
             if not request.items:
                 del self._requests[item[1]]
 

@@ -6,6 +6,7 @@ import numbers
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from mosec._batching.keys import method_names
 from mosec.errors import ValidationError
 from mosec.log import internal_logger
 from mosec.worker import Worker, splits
@@ -25,8 +26,8 @@ def needs_groups(worker: Worker) -> bool:
 
 def reject_groups(worker: type[Worker]) -> None:
     """Raises an error if a worker whose requests run independently has settings that only batches use."""
-    if splits(worker) or worker.max_batch_cost is not None:
-        name = "split_request" if splits(worker) else "max_batch_cost"
+    if (keys := method_names(worker)) or splits(worker) or worker.max_batch_cost is not None:
+        name = f"{keys[0]} with @batch_key" if keys else "split_request" if splits(worker) else "max_batch_cost"
         raise TypeError(
             f"{worker.__qualname__}.{name} has no effect in a StepWorker, with `yield` or with max_concurrency: "
             "remove it, or move this work to an earlier stage"

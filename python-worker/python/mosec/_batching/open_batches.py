@@ -1,11 +1,12 @@
 """Keeps the unfinished batches of a worker, and tells the node agent which of them run or are set aside (ADR 67)."""
 
-from collections import Counter
-from collections.abc import Iterable
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from mosec._batching.groups import Item, Key
+from mosec._batching.keys import SharedKey
 from mosec._progress import Reporter
 from mosec.context import Context
 
@@ -16,6 +17,9 @@ Received = tuple[int, list[tuple[int, Any]]]
 # most for this many seconds, and for this share of the duration of a group.
 _MAX_ARRIVAL_SECONDS = 0.005
 _MAX_ARRIVAL_SHARE = 0.1
+# One call for each open batch key may take this share of the time that the oldest request has left. Further requests
+# stay in the queues, which handle overload.
+_MAX_ROUND_SHARE = 0.5
 
 
 class OpenLimits(NamedTuple):
@@ -25,6 +29,8 @@ class OpenLimits(NamedTuple):
     bytes: int
     #: Number of nodes among which the lists that it gives back are divided.
     other_nodes: int = 1
+    #: Replaces `requests` if the items have batch keys, because each key needs enough of them for a group.
+    requests_with_keys: int = 256
 
 
 @dataclass(slots=True)
@@ -35,6 +41,8 @@ class OpenRequest:
     payload: Any
     data: Any = None
     items: list[Any] = field(default_factory=list)
+    #: The key of each item, if the worker has `@batch_key`.
+    batch_keys: Sequence[SharedKey] = ()
     #: Results so far, by the index of their item.
     results: dict[int, Any] = field(default_factory=dict)
     #: Whether `forward` has got one of its items.
@@ -54,8 +62,8 @@ class OpenBatch:
     unfinished: int
     payload_bytes: int
     is_full: bool
-    #: Its share of the calls of `forward` so far.
-    seconds: float = 0.0
+    #: Its share of the calls of `forward` so far, by batch key.
+    seconds: defaultdict[SharedKey | None, float] = field(default_factory=lambda: defaultdict(float))
     is_set_aside: bool = False
 
 
@@ -103,11 +111,11 @@ class OpenBatches:
             self._channel.begin_turn(list(Counter(numbers).items()))
         self._needs_reports = True
 
-    def add_time(self, numbers: list[int], seconds: float) -> None:
+    def add_time(self, numbers: list[int], key: SharedKey | None, seconds: float) -> None:
         """Divides the duration of a group among its batches. `numbers`: the batch of each item."""
         self._group_seconds = seconds
         for number, count in Counter(numbers).items():
-            self.batches[number].seconds += seconds * count / len(numbers)
+            self.batches[number].seconds[key] += seconds * count / len(numbers)
 
     def finish(self, request: OpenRequest, response: tuple[int, Any]) -> None:
         """Removes a request. Its response waits for `send_responses`."""
@@ -127,9 +135,16 @@ class OpenBatches:
         self._responses.clear()
 
     def _has_room(self) -> bool:
-        if self._limits is None or len(self.requests) >= self._limits.requests:
+        if self._limits is None:
             return False
+        keys = len({request.batch_keys[0] for request in self.requests.values() if request.batch_keys})
+        if len(self.requests) >= (self._limits.requests_with_keys if keys > 1 else self._limits.requests):
+            return False
+        if keys > 1:
+            oldest = next(iter(self.requests.values()))
+            if keys * self._group_seconds > oldest.context.remaining() * _MAX_ROUND_SHARE:
+                return False
         # Further single items would overtake nothing. In a queue, they can go to the worker that is free first.
         singles = sum(len(request.items) == 1 for request in self.requests.values())
         size = sum(batch.payload_bytes for batch in self.batches.values())
-        return singles < self._max_size and size < self._limits.bytes
+        return singles < self._max_size * max(keys, 1) and size < self._limits.bytes
