@@ -32,7 +32,11 @@ STEPS = [
         f"{MAKE} target/{{{{docs,models,recipes,reference}}-venv,{{linters,python}}-env}}/.installed",
         ("environments",),
     ),
-    Step("install-clients", f"{MAKE} target/{{clients-venv,llama-env,seaweedfs-env}}/.installed", ("downloads",)),
+    Step(
+        "install-clients",
+        f"{MAKE} target/{{clients-venv,tensors-venv,llama-env,seaweedfs-env}}/.installed target/triton-venv/.complete",
+        ("downloads",),
+    ),
     Step("install-prometheus", "make .venv/.test && .venv/bin/python tests/observability/promtool.py", ("downloads",)),
     Step("install-npm", f"{MAKE} {{web,docs/tools/site}}/node_modules/.installed", ("packages",)),
     Step("install-docker", ".ci/docker", ("packages",)),

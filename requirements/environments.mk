@@ -5,6 +5,8 @@ TOOLS := target/tools-venv
 MODELS := target/models-venv
 REFERENCE := target/reference-venv
 LLAMA := target/llama-env
+TENSORS := target/tensors-venv
+TRITON := target/triton-venv
 
 PIP_INSTALL := pip install --quiet --disable-pip-version-check --no-deps
 UV_INSTALL := $(TOOLS)/bin/uv pip install --quiet --no-deps
@@ -40,7 +42,7 @@ $(TOOLS)/.installed: requirements/tools.txt
 # tests/compat starts hundreds of processes that may not save bytecode.
 $(REFERENCE)/.installed: UV_INSTALL += --compile-bytecode
 # Installing pip takes seconds, and no agent runs it in these environments.
-$(REFERENCE)/.installed $(patsubst %,target/%-venv/.installed,clients docs recipes): VENV_OPTIONS := --without-pip
+$(REFERENCE)/.installed $(patsubst %,target/%-venv/.installed,clients docs recipes tensors triton): VENV_OPTIONS := --without-pip
 
 target/newest-venv/.installed: target/python-env/.installed
 target/newest-venv/.installed: private override PYTHON := target/python-env/bin/python
@@ -51,6 +53,16 @@ target/%-venv/.installed: requirements/%.txt requirements/%.in | $(TOOLS)/.insta
 	@$(PYTHON) -m venv --clear $(VENV_OPTIONS) $(@D)
 	@$(UV_INSTALL) --python $(@D) --require-hashes --build-constraints requirements/build.txt -r $<
 	@$(UV_INSTALL) --python $(@D) --offline --no-index -r requirements/$*.in || $(STALE_LOCK)
+	@touch $@
+
+# Without a wheel of NumPy 1 for this Python, the installation must fail instead of compiling it.
+$(TRITON)/.installed: UV_INSTALL += --only-binary :all:
+
+# Selects the backend's program for this Python, and unpacks a library of perf_analyzer, which needs no root.
+$(TRITON)/.complete: $(TRITON)/.installed
+	@cd $(@D) && ln -sfn lib/python*/site-packages packages && ln -sfn packages/pytriton/tritonserver server
+	@cd $(@D) && cp server/python_backend_stubs/$$(ls lib | sed -n 's/^python//p')/* server/backends/python
+	@cd $(@D) && apt-get download -qq libb64-0d && dpkg-deb --extract libb64-0d*.deb debian
 	@touch $@
 
 # The wheel is installed only after a change, so suites can run at the same time. Its marker has a checksum of the names

@@ -36,6 +36,8 @@ PYTHON_LOCKS = [
     ("autoscaling.in", "autoscaling.txt", TESTED_VERSIONS),
     ("jobs.in", "jobs.txt", ()),
     ("recipes.in", "recipes.txt", ()),
+    ("tensors.in", "tensors.txt", ()),
+    ("triton.in", "triton.txt", ("--no-deps",)),
     ("release.in", "release.txt", TESTED_VERSIONS),
     ("docs.in", "docs.txt", TESTED_VERSIONS),
     ("newest.in", "newest.txt", ("--python-version", "3.15")),

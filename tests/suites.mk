@@ -51,6 +51,11 @@ else
 	$(if $(PACKAGE),,$(CARGO) test --workspace --test cluster -- ::quick:: retries:: leader_crash:: power_loss::)
 endif
 
+# Triton does not run on every machine. The tests that need it then skip, except in CI.
+test-tensors: $(TENSORS)/.wheel-dev ## test the Open Inference Protocol with real clients, and compare with Triton
+	@$(MAKE) --no-print-directory --silent $(TRITON)/.complete || echo "== cannot install Triton here, so its tests will skip"
+	$(TENSORS)/bin/$(PYTEST) tests/tensors
+
 test-cluster: wheel-dev programs ## test simulated and real clusters, with failures and restarts under load
 	$(if $(NEXTEST),$(NEXTEST) --profile cluster,$(CARGO) test --workspace --tests) -- $(SKIP_LONG)
 
