@@ -32,6 +32,8 @@ FLAGS = [
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE localhost, EXCLUDE 127.*",
     *(["--no-sandbox"] if os.geteuid() == 0 else []),
 ]
+# Flags for a microphone that beeps, and that pages may use without asking.
+MICROPHONE = ("--use-fake-device-for-media-stream", "--use-fake-ui-for-media-stream")
 FIND = """
 const [selector, text] = arguments;
 const texts = (node) => [node.innerText ?? node.textContent, node.ariaLabel ?? ""];
@@ -56,12 +58,12 @@ return performance.getEntriesByType("resource").map(({name}) => name)
 
 
 @contextlib.contextmanager
-def chromium() -> Iterator[WebDriver]:
+def chromium(*flags: str) -> Iterator[WebDriver]:
     """Starts a browser that reaches only loopback addresses."""
     assert PROGRAM and DRIVER, NOT_INSTALLED
     options = Options()
     options.binary_location = PROGRAM
-    options.arguments.extend(FLAGS)
+    options.arguments.extend([*FLAGS, *flags])
     options.set_capability("goog:loggingPrefs", {"browser": "SEVERE"})
     with WebDriver(options=options, service=Service(DRIVER)) as driver:
         driver.set_script_timeout(TIMEOUT)
