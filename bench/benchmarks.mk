@@ -25,6 +25,9 @@ bench-autoscaling: target/autoscaling-venv/.wheel ## compare autoscaling with Ra
 bench-calls: $(if $(MEASURE),,install-wheel) target/autoscaling-venv/.installed ## compare calls between stages with Ray Serve's handles (needs wrk, unshare and ip)
 	PYTHONPATH=bench $(PYTHON) bench/calls/compare.py --ray target/autoscaling-venv $(or $(MEASURE),$(VENV)) $(CALLS_ARGS)
 
+bench-sockets: $(VENV)/.test install-wheel $(REFERENCE)/.installed ## hold 1,000 WebSockets that call a batched model, beside FastAPI
+	PYTHONPATH=tests $(BIN)/python bench/sockets/compare.py $(SOCKETS_ARGS)
+
 bench-overload: $(if $(MEASURE),,install-wheel) ## measure the answers in time under overload, for services of many shapes
 	PYTHONPATH=tests $(PYTHON) bench/overload/shapes.py $(or $(MEASURE),$(VENV)) $(OVERLOAD_ARGS)
 

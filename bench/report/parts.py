@@ -72,6 +72,7 @@ PARTS = {
         full="--seconds 30",
         smoke="--shapes fixed keys failing --loads 10 --seconds 1",
     ),
+    "sockets": Part(f"{_TOOLS} bench/sockets/compare.py", 215, "--seconds 20", smoke="--connections 20 --seconds 1"),
     "advice": Part(f"{_PYTHON} bench/advice.py", 75, smoke="--only long-window"),
     "instructions": Part(f"{_PYTHON} bench/instructions.py {_PYTHON}", 30, "--rounds 1", smoke="--rounds 1"),
     "generation": Part(f"{_TOOLS} bench/generation.py", 55, "--seconds 40", smoke="--seconds 1 --layers 1"),
