@@ -54,6 +54,7 @@ KEYWORD_PARAMETERS += ["delivery=None", "max_wait=None", "preload=None"]
                 "Secret",
                 "StepWorker",
                 "Upload",
+                "batch_key",
             )
         ),
         *(

@@ -36,8 +36,8 @@ pub use request::job_turn::JobTurn;
 pub use request::origin::{CallOrigin, Origin};
 pub use request::tunnel_response::TunnelResponse;
 pub use request::{
-    Outcome, Request, Responder, ResponseSink, Returned, Stream, Tunnel, TunnelStream, crash_check, job, pin,
-    timing,
+    Outcome, Request, Responder, ResponseSink, Returned, Stream, Tunnel, TunnelStream, crash_check, job,
+    key_name, pin, timing,
 };
 pub use target::{BatchOwner, DispatchedBatch, Target};
 pub use traces::TracedStages;

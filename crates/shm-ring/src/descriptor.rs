@@ -49,6 +49,8 @@ pub const ITEM_ALONE: u32 = 4;
 pub const ITEM_MOVABLE: u32 = 8;
 /// Flag of an item for a worker that is replaced after its earlier lists. A long list is left for the successor.
 pub const ITEM_LATE: u32 = 16;
+/// Flag of a request with a connection whose header with the name of the API key does not come from a client.
+pub const ITEM_KEY_NAME: u32 = 32;
 /// The flags from this bit on are the number of the item's route, counted from one. Zero for a call.
 pub const ITEM_ROUTE_SHIFT: u32 = 16;
 

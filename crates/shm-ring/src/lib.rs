@@ -37,7 +37,7 @@ mod segment;
 mod worker;
 
 pub use self::descriptor::{
-    ITEM_ALONE, ITEM_EGRESS, ITEM_INGRESS, ITEM_LATE, ITEM_MOVABLE, ITEM_ROUTE_SHIFT,
+    ITEM_ALONE, ITEM_EGRESS, ITEM_INGRESS, ITEM_KEY_NAME, ITEM_LATE, ITEM_MOVABLE, ITEM_ROUTE_SHIFT,
 };
 pub use self::ring::CorruptRing;
 pub use self::turn::TurnReport;

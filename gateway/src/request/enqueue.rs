@@ -38,6 +38,10 @@ pub(super) fn enqueue(
     let mut is_last_attempt = false;
     loop {
         let headers = headers::collect(&received.first_lines, &route.headers, http_headers)?;
+        let headers = match received.origin.key_name(route) {
+            Some(name) => headers::with_key_name(&headers, name)?,
+            None => headers,
+        };
         let (responder, response) = PendingResponse::new(route, http_headers, received);
         let mut request = Request {
             id: received.id,

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use hyper::header::HeaderName;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method};
+use mosec_dispatch::key_name;
 use mosec_types::ErrorCode;
 use mosec_types::spec::MAX_HEADER_BYTES;
 
@@ -41,6 +42,22 @@ pub(super) fn collect(
             lines.extend(line.into_iter().flatten());
         }
     }
+    if lines.len() > MAX_HEADER_BYTES {
+        return Err(ErrorCode::BadRequest);
+    }
+    Ok(lines.into())
+}
+
+/// Adds the name of the API key to the result of [`collect`], with the same limit.
+pub(super) fn with_key_name(lines: &[u8], name: &str) -> Result<Bytes, ErrorCode> {
+    let lines = [
+        lines,
+        key_name::LINE_NAME.as_bytes(),
+        b":",
+        name.as_bytes(),
+        b"\n",
+    ]
+    .concat();
     if lines.len() > MAX_HEADER_BYTES {
         return Err(ErrorCode::BadRequest);
     }

@@ -12,6 +12,7 @@ use super::job::JobContext;
 use crate::http::request_body::{self, RequestBody};
 use crate::keys::KnownKey;
 use crate::limits::admission::Permits;
+use crate::routing::route::Route;
 
 /// A request in the gateway. The steps borrow it, because each future that owns it would have a copy.
 pub(crate) struct Inbound {
@@ -44,6 +45,12 @@ impl Origin {
     /// Returns the facts by which queues order the request. [`JobContext::attach`] replaces them.
     pub(super) fn for_queues(&self) -> mosec_dispatch::Origin {
         mosec_dispatch::Origin::client(self.key.as_deref().map(KnownKey::name))
+    }
+
+    /// Returns the name for `ctx.key_name`. A route without keys has none, because it has not checked the scope.
+    pub(super) fn key_name(&self, route: &Route) -> Option<&str> {
+        let key = self.key.as_deref()?;
+        (route.requires_key && !route.is_engine()).then(|| key.name())
     }
 
     pub(crate) fn job(peer: IpAddr, job: Arc<JobContext>) -> Self {

@@ -97,6 +97,11 @@ async fn keys_are_accepted_and_removed_in_each_header_while_other_values_pass() 
     let bearer = format!("Bearer {APP}");
     for policy in [KeyPolicy::Required, KeyPolicy::default()] {
         let mut spec = protected();
+        let name_line = if policy == KeyPolicy::Required {
+            "@key-name:app\n"
+        } else {
+            ""
+        };
         spec.keys = policy;
         spec.routes[0].models = vec!["m".into()];
         spec.stages[0].request_headers = ["authorization", "x-api-key", "api-key"].map(Into::into).into();
@@ -117,7 +122,7 @@ async fn keys_are_accepted_and_removed_in_each_header_while_other_values_pass() 
             let response = client.request_with("POST", "/inference", &headers, body(r#"{"model":"m"}"#));
             let worker = async {
                 let (request, _credit) = gateway.next_request().await;
-                assert_eq!(request.headers, expected);
+                assert_eq!(request.headers, format!("{expected}{name_line}"));
                 crate::harness::respond(request, mosec_types::ErrorCode::Ok, "");
             };
             tokio::join!(response, worker);

@@ -6,7 +6,7 @@ use hyper::header::{
     CONNECTION, CONTENT_LENGTH, EXPECT, HOST, HeaderName, HeaderValue, TRANSFER_ENCODING, UPGRADE,
 };
 use hyper::{HeaderMap, Method, Request, Uri};
-use mosec_dispatch::job;
+use mosec_dispatch::{job, key_name};
 
 use super::frame::NewCall;
 
@@ -17,6 +17,8 @@ pub(super) fn create_request(call: &NewCall) -> Result<Request<Full<Bytes>>, Str
     for (name, value) in call.headers() {
         let name = if name == job::LINE_NAME.as_bytes() {
             job::ID_HEADER.as_bytes()
+        } else if name == key_name::LINE_NAME.as_bytes() {
+            key_name::HEADER.as_bytes()
         } else {
             name
         };

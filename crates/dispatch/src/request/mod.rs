@@ -3,6 +3,7 @@
 pub mod crash_check;
 pub mod job;
 pub(crate) mod job_turn;
+pub mod key_name;
 pub(crate) mod late;
 mod lines;
 pub(crate) mod origin;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mosec_dispatch::retry::FailureCause;
 use mosec_dispatch::{Payload, Request, pin};
+use mosec_shm_ring::ITEM_KEY_NAME;
 use mosec_types::ErrorCode;
 use tokio::time::{Instant, timeout};
 
@@ -96,7 +97,8 @@ impl Worker {
         item: usize,
     ) -> io::Result<Option<ResponseEnds>> {
         let input = self.with_request(number, item, |request, _| Input {
-            flags: pool.item_flags(request.route),
+            flags: pool.item_flags(request.route)
+                | (u32::from(request.has_trusted_key_name()) * ITEM_KEY_NAME),
             payload: request.payload.clone(),
         });
         let (tunnel, mut closed) = engine.connect(input.filter(|_| !pool.has_engines())).await?;

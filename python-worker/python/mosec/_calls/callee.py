@@ -145,7 +145,7 @@ class Callee:
         if self._is_engine:
             lines, payload = formats.engine_request(item, path, headers)
         elif path is None and headers is None:
-            lines, payload = scope.path_line, serialize_ipc(self.caller, item)
+            lines, payload = scope.path_line + scope.key_line, serialize_ipc(self.caller, item)
         else:
             raise TypeError(f"`path` and `headers` are for engines, but {self.stage!r} is a worker: pass only the item")
         if len(payload) > _MAX_MIB << 20:

@@ -17,6 +17,7 @@ from mosec.context import Context, RequestState
 
 _TRACE_CONTEXT = re.compile(rb"\n((?:traceparent|tracestate|mosec-traced):[^\n]{0,512})(?=\n)")
 _JOB = re.compile(rb"\n(@job:[^\n]{0,512}\n)")
+_KEY_NAME = re.compile(rb"\n(@key-name:[^\n]*\n)")
 # Further lines are dropped, so that a client cannot make the headers of a call too large.
 _MAX_TRACE_LINES = 8
 
@@ -89,6 +90,8 @@ class Scope:
         self.lines = b"".join([line + b"\n" for line in _TRACE_CONTEXT.findall(received)[:_MAX_TRACE_LINES]])
         if job := _JOB.search(received):
             self.lines = job[1] + self.lines  # agents of 0.3.0 read it only in the first line
+        #: The header for `ctx.key_name` of a called worker.
+        self.key_line = key[1] if (key := _KEY_NAME.search(received)) else b""
         self.timing: Timing | None = None
         if b"\nmosec-trace:" in received:
             self.lines += b"mosec-trace:1\n"
@@ -128,8 +131,8 @@ class Scope:
                 scope._request.pass_on_progress()
 
     def end(self) -> None:
-        """Cancels the calls that only this request has needed. Later calls belong to no trace or job."""
-        self._request, self.lines, self.is_repetition = None, b"", False
+        """Cancels the calls that only this request has needed. Later calls belong to no trace, job or key."""
+        self._request, self.lines, self.key_line, self.is_repetition = None, b"", b"", False
         del self._scopes.running[self.task]
         self._scopes.ended.add(self)
         self._scopes.cancel_unneeded_calls()

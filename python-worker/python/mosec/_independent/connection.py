@@ -27,6 +27,8 @@ from mosec.worker import EGRESS, INGRESS, Worker, decode_without_body, header_na
 
 # Start of a connection: the flags and the length of the payload that follows.
 _INPUT_HEADER = struct.Struct("<IQ")
+# `ITEM_KEY_NAME` of crates/shm-ring/src/descriptor.rs.
+_TRUSTED_KEY_NAME = 32
 # The process id, the user and the group of the other end of a socket.
 _CREDENTIALS = struct.Struct("iII")
 # Maximum size of the head of a request. Gateways accept 64 KiB from clients, and add some headers.
@@ -276,6 +278,8 @@ async def _read_request(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
     fields += [(b"@method", b"GET" if method == b"HEAD" else method), (b"@query", target.partition(b"?")[2])]
     if b"mosec-job-id" in headers:  # only the gateway can set it
         fields.append((b"@job", headers[b"mosec-job-id"]))
+    if flags & _TRUSTED_KEY_NAME and b"mosec-key-name" in headers:
+        fields.append((b"@key-name", headers[b"mosec-key-name"]))
     header_lines = b"".join(b"%b:%b\n" % field for field in fields)
     state = RequestState(int(headers.get(b"x-request-id", b"0"), 16), header_lines, flags)
     return Exchange(state, body, worker, writer)
