@@ -31,6 +31,8 @@ use crate::shared::Shared;
 
 /// Maximum time for closing all connections after the last response.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time in which the remaining WebSockets write their close frames. They wait for no response.
+const CLOSE_FRAME_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A gateway that listens on its port.
 pub struct Gateway {
@@ -177,6 +179,8 @@ impl Gateway {
                 .is_err()
             {
                 tracing::warn!("drain timeout expired with requests in flight");
+                self.shared.admission.drain_expired.cancel();
+                let _ = tokio::time::timeout(CLOSE_FRAME_TIMEOUT, self.shared.admission.drain()).await;
             }
             if let Err(error) = jobs.await {
                 tracing::error!(%error, "the runner of jobs failed");

@@ -165,7 +165,7 @@ pub fn feature_format(feature: Feature) -> Format {
         Feature::IncludeUsage | Feature::StickyResponses | Feature::Calls => FOURTH,
         Feature::ModelPaths | Feature::ModelUrls => FOURTH,
         Feature::RepoTypes | Feature::Preload | Feature::Jobs => FOURTH,
-        Feature::Conda | Feature::Sessions | Feature::RootRoute => FIFTH,
+        Feature::Conda | Feature::Sessions | Feature::RootRoute | Feature::WebSockets => FIFTH,
         Feature::LargePayloads => FIFTH,
         Feature::RouteTimeout | Feature::FileAttributes | Feature::KeySuccessors => FIFTH,
     }
@@ -197,6 +197,7 @@ pub(super) fn spec_format(spec: &PipelineSpec) -> Format {
         format_if(!required_features.is_empty(), FOURTH),
         format_if(required_features.contains(Feature::FileAttributes.name()), FIFTH),
         format_if(spec.has_large_payloads(), feature_format(Feature::LargePayloads)),
+        format_if(stages.iter().any(StageSpec::is_websocket_worker), FIFTH),
         format_if(files, feature_format(Feature::RequirementFiles)),
         format_if(!source.conda.is_empty(), feature_format(Feature::Conda)),
         format_if(rollout.in_place, feature_format(Feature::InPlace)),

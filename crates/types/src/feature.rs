@@ -71,6 +71,8 @@ pub enum Feature {
     RootRoute,
     /// [`PipelineSpec::has_large_payloads`].
     LargePayloads,
+    /// [`StageSpec::is_websocket_worker`](crate::StageSpec::is_websocket_worker).
+    WebSockets,
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.
@@ -83,7 +85,7 @@ impl Feature {
     /// The last feature of 0.2.0. That release must run pipelines with its features, so they are not listed as required.
     const LAST_UNLISTED: Self = Self::ModelFiles;
 
-    const ALL: [Self; 29] = [
+    const ALL: [Self; 30] = [
         Self::Args,
         Self::MaxBatchCost,
         Self::SplitRequest,
@@ -113,6 +115,7 @@ impl Feature {
         Self::Sessions,
         Self::RootRoute,
         Self::LargePayloads,
+        Self::WebSockets,
     ];
 
     /// Returns the name in messages between processes, which never changes.
@@ -139,6 +142,7 @@ impl Feature {
             Self::RootRoute => "route /",
             Self::Calls => "calls",
             Self::Conda => "conda",
+            Self::WebSockets => "WebSocketWorker",
             Self::Preload => "preload",
             Self::Jobs => "jobs",
             Self::LargePayloads => "max_request_size above 64MiB",
@@ -177,6 +181,7 @@ impl Feature {
             Self::RequirementFiles => spec.source.has_requirement_files(),
             Self::StartTimeout => spec.stages.iter().any(|stage| stage.start_timeout.is_some()),
             Self::Conda => !spec.source.conda.is_empty(),
+            Self::WebSockets => spec.stages.iter().any(crate::StageSpec::is_websocket_worker),
             Self::InPlace => spec.rollout.in_place,
             Self::MaxReplicas => spec.stages.iter().any(|stage| stage.max_replicas.is_some()),
             Self::IdleTimeout => spec.idle_timeout.is_some(),

@@ -55,11 +55,7 @@ impl Access {
     pub(crate) fn respond_to_preflight(&self, head: &Parts) -> Option<HttpResponse> {
         let method = requested_method(head)?;
         if *self == Self::Denied {
-            let text = "this origin is not allowed: add it to --cors-origins";
-            return Some(response::as_plain_text(response::text(
-                StatusCode::FORBIDDEN,
-                text,
-            )));
+            return Some(denial());
         }
         let mut response = response::text(StatusCode::NO_CONTENT, "");
         let headers = response.headers_mut();
@@ -88,6 +84,11 @@ impl Access {
         headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         headers.append(ACCESS_CONTROL_EXPOSE_HEADERS, EXPOSED);
     }
+}
+
+pub(crate) fn denial() -> HttpResponse {
+    let text = "this origin is not allowed: add it to --cors-origins";
+    response::as_plain_text(response::text(StatusCode::FORBIDDEN, text))
 }
 
 /// Returns the method for which a preflight asks, or `None` if the request is not a preflight.

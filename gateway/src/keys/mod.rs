@@ -2,6 +2,7 @@
 
 mod limit;
 mod list;
+mod subprotocol;
 
 use std::collections::HashMap;
 use std::num::NonZeroU32;
@@ -53,13 +54,17 @@ struct Table {
 }
 
 impl Table {
-    /// Returns the first valid key and its header. Some clients send a key for another service in a second header.
-    fn find(&self, headers: &HeaderMap) -> Result<(&Arc<KnownKey>, &'static HeaderName), Rejection> {
+    /// Returns the first valid key and its header, unless it is a subprotocol.
+    ///
+    /// Some clients send a key for another service in a second header.
+    fn find(&self, headers: &HeaderMap) -> Result<(&Arc<KnownKey>, Option<&'static HeaderName>), Rejection> {
         let (mut rejection, mut expired) = (Rejection::Missing, None);
-        for name in &KEY_HEADERS {
-            let secret = match headers.get(name) {
-                Some(value) if name == AUTHORIZATION => bearer_token(value),
-                value => value
+        for name in KEY_HEADERS.iter().map(Some).chain([None]) {
+            let secret = match name {
+                None => subprotocol::find_key(headers),
+                Some(name) if name == AUTHORIZATION => headers.get(name).and_then(bearer_token),
+                Some(name) => headers
+                    .get(name)
                     .map(HeaderValue::as_bytes)
                     .filter(|secret| !secret.is_empty()),
             };
@@ -87,6 +92,7 @@ impl Table {
                 headers.remove(name);
             }
         }
+        subprotocol::remove_keys(headers, |key| self.entries.contains_key(&hash_api_key(key)));
     }
 }
 
@@ -276,7 +282,9 @@ impl Keys {
     pub(crate) fn take_from(&self, headers: &mut HeaderMap) -> Result<Arc<KnownKey>, Rejection> {
         let table = self.table.load();
         let (known, header) = table.find(headers)?;
-        headers.remove(header);
+        if let Some(header) = header {
+            headers.remove(header);
+        }
         table.remove_from(headers);
         Ok(known.clone())
     }

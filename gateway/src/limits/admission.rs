@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use mosec_telemetry::GaugeGuard;
 use mosec_types::ErrorCode;
 use prometheus::IntGauge;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
@@ -25,6 +26,8 @@ pub(crate) struct Admission {
     requests: TaskTracker,
     gauge: IntGauge,
     is_leaving: Arc<AtomicBool>,
+    /// Cancelled when the gateway no longer waits for requests.
+    pub(crate) drain_expired: CancellationToken,
 }
 
 /// Everything that counts a request while it is in progress. If the response is a stream, it takes the permits along.
@@ -44,6 +47,7 @@ impl Admission {
             requests: TaskTracker::new(),
             gauge,
             is_leaving: Arc::default(),
+            drain_expired: CancellationToken::new(),
         }
     }
 

@@ -124,6 +124,11 @@ fn describe_routes(pipeline: &PipelineSpec) -> Map<String, Value> {
                 json!({"summary": "Engine", "description": description}),
             );
         }
+        if last_stage.is_some_and(mosec_types::StageSpec::is_websocket_worker) {
+            let responses = json!({"101": {"description": "The WebSocket is open."}});
+            let item = json!({"get": {"summary": "WebSocket", "responses": responses}});
+            return (route.path.clone(), item);
+        }
         let mime = match last_stage {
             Some(stage) if stage.streaming => "text/event-stream",
             Some(stage) => stage.mime.as_str(),

@@ -6,12 +6,12 @@ use hyper::http::request::Parts;
 use mosec_types::{ErrorCode, RequestId};
 
 use super::inbound::Inbound;
-use super::{key_rejection, models};
+use super::{engine, key_rejection, models};
 use crate::http::errors::{self, ErrorFormat, RequestError};
 use crate::http::reply::Reply;
 use crate::http::{cors, response};
 use crate::keys::Rejection;
-use crate::routing::route::Route;
+use crate::routing::route::{Route, RouteKind};
 use crate::shared::Shared;
 use crate::{access_log, pages};
 
@@ -56,7 +56,11 @@ pub(crate) async fn admit(shared: &Shared, request: &mut Inbound) -> Result<Admi
         return Err(reject(shared, &route, id, &request.head, error));
     }
     let head = &request.head;
-    if !route.accepts(&head.method) {
+    if route.kind == RouteKind::WebSockets {
+        if let Some(response) = engine::refuse_handshake(shared, head) {
+            return Err(response::complete(response, id, &head.method).into());
+        }
+    } else if !route.accepts(&head.method) {
         let response =
             errors::method_not_allowed(head, &route.methods, ErrorFormat::of(&route, &head.headers));
         return Err(response::complete(response, id, &head.method).into());

@@ -54,7 +54,7 @@ pub(crate) struct Route {
     pub(crate) max_silence: Duration,
     /// Names of the request headers that the stages need.
     pub(crate) headers: Vec<HeaderName>,
-    /// The replicas of the engine, and their nodes. Empty for workers.
+    /// The replicas of an engine or a `WebSocketWorker`, and their nodes. Empty for other workers.
     pub(crate) nodes: Arc<[(ReplicaId, NodeId)]>,
     /// The desired number of replicas of each stage of the pipeline.
     pub(crate) replicas: Vec<u32>,
@@ -74,6 +74,8 @@ pub(crate) enum RouteKind {
     SseBatches,
     /// A worker gets a connection for each request, for example because it yields or calls other stages.
     Connections { is_sse_worker: bool },
+    /// A `WebSocketWorker` gets a connection for each client.
+    WebSockets,
     /// An engine gets a connection for each request. It also serves all paths below the route.
     Engine,
 }
@@ -86,6 +88,7 @@ impl RouteKind {
             last_stage.streaming,
         ) {
             (Some(_), ..) => Self::Engine,
+            (None, Some(_), _) if last_stage.is_websocket_worker() => Self::WebSockets,
             (None, Some(_), is_sse_worker) => Self::Connections { is_sse_worker },
             (None, None, true) => Self::SseBatches,
             (None, None, false) => Self::Batches,
@@ -100,7 +103,10 @@ impl Route {
 
     /// Returns whether requests get a connection to a replica, instead of being part of a batch.
     pub(crate) fn has_connections(&self) -> bool {
-        matches!(self.kind, RouteKind::Connections { .. } | RouteKind::Engine)
+        matches!(
+            self.kind,
+            RouteKind::Connections { .. } | RouteKind::Engine | RouteKind::WebSockets
+        )
     }
 
     /// Returns whether the last stage always responds with events, and has MOSEC's format for their errors.
@@ -273,8 +279,9 @@ fn needed_stages(pipeline: &PipelineSpec, route: &RouteSpec) -> Arc<[StageIndex]
 }
 
 fn engine_nodes(deployment: &Deployment, route: &RouteSpec) -> Arc<[(ReplicaId, NodeId)]> {
-    let is_engine = |&stage: &StageIndex| deployment.spec.stage(stage).is_some_and(|it| it.engine.is_some());
-    let Some(stage) = route.first().filter(is_engine) else {
+    let may_upgrade = |it: &StageSpec| it.engine.is_some() || it.is_websocket_worker();
+    let is_listed = |&stage: &StageIndex| deployment.spec.stage(stage).is_some_and(may_upgrade);
+    let Some(stage) = route.first().filter(is_listed) else {
         return Arc::default();
     };
     let placements = deployment.placements.iter().filter(|it| it.stage == stage);

@@ -414,7 +414,19 @@ fn apply_worker(stage: &mut StageSpec, mut worker: InspectedWorker) -> Result<()
         return Err((if has_only_calls { "calls" } else { "args" }, problem));
     }
     let (class, batch_size) = (&stage.class, stage.max_batch_size);
-    let concurrency = stage.max_concurrency.unwrap_or(1);
+    let is_websocket = worker.mime.as_deref() == Some(StageSpec::WEBSOCKET_MIME);
+    if is_websocket && !worker.is_async {
+        return Err((
+            "worker",
+            format!("{class} is a WebSocketWorker: define its `forward` with `async def`"),
+        ));
+    }
+    let default = if is_websocket {
+        mosec_types::spec::DEFAULT_CALLER_CONCURRENCY
+    } else {
+        1
+    };
+    let concurrency = stage.max_concurrency.unwrap_or(default);
     let is_caller = !stage.calls.is_empty();
     if is_caller && (worker.steps || worker.streaming || !worker.is_async) {
         let problem =

@@ -13,7 +13,8 @@ pub(crate) struct Callers(Mutex<HashMap<RequestId, Running>>);
 
 struct Running {
     origin: Origin,
-    began: Instant,
+    /// `None` for a WebSocket. Each of its calls is new work, and its age says nothing about the client's patience.
+    began: Option<Instant>,
     called: Vec<StageIndex>,
     /// All calls of a request have its ID, so a stage that is also a callee may run it several times at once.
     guards: usize,
@@ -23,10 +24,10 @@ struct Running {
 pub(crate) struct CallerGuard<'a>(&'a Callers, RequestId);
 
 impl Callers {
-    pub(crate) fn begin(&self, request: &Request, now: Instant) -> CallerGuard<'_> {
+    pub(crate) fn begin(&self, request: &Request, began: Option<Instant>) -> CallerGuard<'_> {
         let new = Running {
             origin: request.origin,
-            began: now,
+            began,
             called: Vec::new(),
             guards: 0,
         };
@@ -51,10 +52,12 @@ impl Callers {
             return Origin::default().of_call(caller, now, false);
         };
         let is_follow_up = running.called.contains(&callee);
-        if !is_follow_up {
+        if !is_follow_up && running.began.is_some() {
             running.called.push(callee);
         }
-        running.origin.of_call(caller, running.began, is_follow_up)
+        running
+            .origin
+            .of_call(caller, running.began.unwrap_or(now), is_follow_up)
     }
 }
 

@@ -79,6 +79,8 @@ struct WorkerSpec<'a> {
     reports_warm_up: bool,
     /// Whether a route has jobs. Then the worker may report progress, and all gateways remove forged IDs of jobs.
     has_jobs: bool,
+    /// The limit for a message of a WebSocket.
+    max_request_bytes: u64,
     /// The path of each route of the pipeline.
     paths: Vec<&'a str>,
     /// Always true, for the same reason.
@@ -126,6 +128,7 @@ pub(crate) fn worker_spec(
         reports_warm_up: true,
         has_jobs: replica.pool.spec.has_jobs(),
         paths: Vec::from_iter(replica.pool.spec.routes.iter().map(|route| route.path.as_str())),
+        max_request_bytes: replica.pool.spec.max_request_bytes,
         reports_loop_time: true,
         reports_exceptions: true,
         open_limits: OpenLimits::of(&replica.pool, replica.agent.config.arena.max_bytes),

@@ -59,6 +59,11 @@ impl TunnelResponse {
         str::from_utf8(&text[..3]).ok()?.parse().ok()
     }
 
+    /// Returns whether the connection has become a WebSocket.
+    pub fn is_upgraded(&self) -> bool {
+        self.first.ends_with(b"101")
+    }
+
     /// Returns when the first byte of the body has arrived.
     pub fn body_start(&self) -> Option<Instant> {
         self.body_start

@@ -20,6 +20,7 @@ mod source;
 mod spread;
 mod stage;
 mod timeouts;
+mod websockets;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -273,6 +274,7 @@ impl PipelineSpec {
                 format!("calls cannot keep a session, but stage {:?} is in `calls`: remove `sessions`, or let the caller use a route of the gateway", stage.name)
             });
         }
+        self.validate_websockets(problems);
         for (index, route) in self.routes.iter().enumerate() {
             route.validate(&format!("routes[{index}]"), self.stages.len(), problems);
             let has_engine =

@@ -29,7 +29,7 @@ const MAX_SHORT_WAIT: Duration = Duration::from_secs(3);
 /// Returns whether a worker sends the route's responses as events, and a request may wait before its stream begins.
 pub(super) fn is_needed(route: &Route) -> bool {
     let may_wait = match route.kind {
-        RouteKind::Batches | RouteKind::Engine => false,
+        RouteKind::Batches | RouteKind::Engine | RouteKind::WebSockets => false,
         RouteKind::SseBatches => route.pipeline.idle_timeout.is_some(),
         RouteKind::Connections { .. } => true,
     };

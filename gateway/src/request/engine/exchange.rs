@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::failure_log;
 use crate::limits::admission::Permits;
 use crate::metrics::stream::StreamMeter;
-use crate::metrics::traffic::code_of_status;
+use crate::metrics::traffic::{code_of_status, is_service_failure};
 use crate::request::count::CountGuard;
 use crate::shared::Shared;
 
@@ -29,6 +29,8 @@ pub(super) struct Exchange {
     /// `None` if the response is not a stream.
     meter: Option<StreamMeter>,
     has_events: bool,
+    /// Whether the rollout has counted a success before the end.
+    pub(super) has_succeeded: bool,
     _permits: Permits,
 }
 
@@ -50,6 +52,7 @@ impl Exchange {
             meter: is_stream.then(|| guard.route.measure_stream(started)).flatten(),
             has_events: mime.is_some_and(|mime| mime.as_bytes().starts_with(b"text/event-stream")),
             head_arrived: Instant::now(),
+            has_succeeded: false,
             shared,
             id,
             guard,
@@ -82,18 +85,23 @@ impl Exchange {
     pub(super) fn finish_with_trailers(self, trailers: &mut HeaderMap) {
         let reported = trailers.remove(STATUS_TRAILER);
         match reported.and_then(|value| StatusCode::from_bytes(value.as_bytes()).ok()) {
-            Some(status) => {
-                let code = code_of_status(status.as_u16());
-                failure_log::write_interrupted(
-                    self.id,
-                    &self.guard.route,
-                    code,
-                    "its worker reported an error",
-                );
-                self.count(code, status.as_u16());
-            }
+            Some(status) => self.fail_with_status(status.as_u16()),
             None => self.finish(),
         }
+    }
+
+    /// Logs and counts an error that a worker has reported after the head.
+    pub(super) fn fail_with_status(self, status: u16) {
+        let code = code_of_status(status);
+        failure_log::write_interrupted(self.id, &self.guard.route, code, "its worker reported an error");
+        self.count(code, status);
+    }
+
+    /// Counts a request that is still open for its rollout. If it fails later, that counts too.
+    pub(super) fn record_success(&mut self) {
+        self.has_succeeded = true;
+        let latency = self.head_arrived - self.started;
+        self.guard.route.record_result(ErrorCode::Ok, latency);
     }
 
     /// Logs and counts a request whose response is incomplete.
@@ -109,7 +117,9 @@ impl Exchange {
             .map_or(self.head_arrived, StreamMeter::first_part);
         let latency = responded - self.started;
         let route = &self.guard.route;
-        route.record_result(code, latency);
+        if !self.has_succeeded || is_service_failure(code) {
+            route.record_result(code, latency);
+        }
         if code.is_ok() {
             route.metrics.observe_latency(latency);
         }

@@ -14,7 +14,7 @@ use super::head::is_upgrade;
 use super::prepare::Prepared;
 use super::response_body::EngineBody;
 use super::upgrade::connect_upgraded;
-use super::{repeat, sticky, worker_error};
+use super::{repeat, sticky, websocket, worker_error};
 use crate::access_log;
 use crate::http::connection_headers::remove_connection_headers;
 use crate::http::errors::{ErrorFormat, RequestError};
@@ -25,7 +25,7 @@ use crate::http::{hint, server_timing};
 use crate::request::count::CountGuard;
 use crate::request::inbound::Inbound;
 use crate::request::route_settings;
-use crate::routing::route::Route;
+use crate::routing::route::{Route, RouteKind};
 use crate::shared::Shared;
 
 pub(super) async fn finish(
@@ -138,6 +138,7 @@ fn pass_on(
     *response.version_mut() = Version::HTTP_11;
     let &Prepared { id, started, .. } = prepared;
     let (permits, activity) = (std::mem::take(&mut request.permits), prepared.activity.clone());
+    let is_worker = guard.route.kind == RouteKind::WebSockets;
     let mut exchange = Exchange::new(shared.clone(), id, started, guard, permits, &response);
     if is_upgraded
         && is_upgrade(&request.head)
@@ -146,7 +147,11 @@ fn pass_on(
         let engine = hyper::upgrade::on(&mut response);
         // The handshake is the first part, because the engine may send nothing until the client does.
         exchange.record_part();
+        let shared = shared.clone();
         tokio::spawn(access_log::continue_in(async move {
+            if is_worker {
+                return websocket::connect(&shared, client, engine, exchange).await;
+            }
             let result = connect_upgraded(client, engine, &activity, &mut exchange).await;
             tracing::debug!(?result, "an upgraded connection has ended");
             exchange.finish();

@@ -10,6 +10,7 @@ mod attempt;
 mod exchange;
 mod finish;
 mod forwarded;
+mod frames;
 mod head;
 mod prepare;
 mod repeat;
@@ -18,6 +19,7 @@ mod response_body;
 mod sticky;
 mod tunnels;
 mod upgrade;
+mod websocket;
 mod worker_error;
 
 use std::sync::Arc;
@@ -27,6 +29,7 @@ use hyper::header::LOCATION;
 use mosec_types::{ErrorCode, RequestId};
 use tokio::time::Instant;
 
+pub(super) use self::websocket::refuse_handshake;
 use super::count::CountGuard;
 use super::early_head::Waiting;
 use super::inbound::Inbound;

@@ -11,7 +11,7 @@ use super::activity::Activity;
 use super::exchange::Exchange;
 use crate::http::response_body::BodyError;
 
-const BUFFER_BYTES: usize = 16 * 1024;
+pub(super) const BUFFER_BYTES: usize = 16 * 1024;
 
 /// Copies data between a client and an engine that have changed the protocol of their connections.
 pub(super) async fn connect_upgraded(
@@ -36,7 +36,7 @@ pub(super) async fn connect_upgraded(
     Ok(())
 }
 
-async fn copy(
+pub(super) async fn copy(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
     mut on_data: impl FnMut(),

@@ -13,7 +13,8 @@ impl Worker {
     /// Records the end of a connection. Call this before its place is free.
     pub(super) fn adapt_concurrency(&self, pool: &Pool, ends: &ResponseEnds, started: Instant) {
         // The requests of a caller wait in the queues of its callees, and some of these may be idle.
-        if pool.has_calls() {
+        // A WebSocket mostly waits for its client.
+        if pool.has_calls() || pool.has_websockets() {
             return;
         }
         let (now, response) = (Instant::now(), &ends.response);

@@ -23,6 +23,10 @@ impl ResponseEnds {
     ///
     /// Returns a fault if the replica has broken off the response, or if the gateway has waited in vain for its first part.
     pub(super) fn status(&self) -> Result<u16, Fault> {
+        // The last bytes are then those of a message, which may look like a trailer.
+        if self.response.is_upgraded() && !self.is_closed_by_replica {
+            return Ok(101);
+        }
         let fault = if self.is_closed_by_replica {
             Fault::BrokenStream
         } else {

@@ -48,14 +48,20 @@ impl BatchPlace {
             Verdict::Failure(_) if request.session().is_some() => Verdict::Neutral,
             verdict => verdict,
         };
+        // The client decides how long a WebSocket lasts, so this time does not show the speed of the replica.
+        let work = if pool.has_websockets() {
+            Duration::ZERO
+        } else {
+            time
+        };
         if verdict != Verdict::Failure(Fault::Timeout) || !pool.has_calls() {
-            return self.record(verdict, time, affinity, now);
+            return self.record(verdict, work, affinity, now);
         }
         // Only a cancelled call shows that the request waited for a callee. The task is too short to need an owner.
         let place = self.clone();
         tokio::spawn(async move {
             tokio::time::sleep(CANCELLATION_TIME).await;
-            place.record(place.pool.judge(id, status, time), time, affinity, Instant::now());
+            place.record(place.pool.judge(id, status, time), work, affinity, Instant::now());
         });
     }
 }
