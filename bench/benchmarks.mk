@@ -49,6 +49,9 @@ bench-agreement: $(if $(MEASURE),,install-wheel) ## check that the console, `sta
 bench-starts: $(if $(MEASURE),,$(MODELS)/.wheel) target/autoscaling-venv/.installed ## measure starts and memory with `preload`, beside Ray Serve (needs unshare and ip)
 	PYTHONPATH=bench:tests $(or $(MEASURE),$(MODELS))/bin/python bench/starts/starts.py --ray target/autoscaling-venv $(STARTS_ARGS)
 
+bench-fine-tunes: $(if $(MEASURE),,$(MODELS)/.wheel) target/autoscaling-venv/.installed ## compare 40 LoRA adapters with Ray Serve's multiplexing (needs unshare and ip)
+	PYTHONPATH=bench:tests $(or $(MEASURE),$(MODELS))/bin/python bench/fine_tunes/compare.py $(FINE_TUNES_ARGS)
+
 bench-jobs: $(if $(MEASURE),,install-wheel) target/jobs-venv/.installed $(MODELS)/.installed ## measure bulk work, and compare jobs with Celery (needs redis-server)
 	PYTHONPATH=tests target/jobs-venv/bin/python bench/jobs/compare.py $(or $(MEASURE),$(VENV)) $(JOBS_ARGS)
 

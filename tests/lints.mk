@@ -18,6 +18,7 @@ check-python: $(VENV)/.test ## run Ruff and mypy
 	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/autoscaling/*.py bench/offline.py
 	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/overload/*.py bench/overload/service/*.py
 	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/sockets/*.py bench/sockets/service/*.py
+	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/fine_tunes/*.py $(addprefix examples/lora/,lora_model.py make_adapters.py server.py)
 	MYPYPATH=python-worker/python:examples $(MYPY)/scripts $(WITHOUT_PACKAGES) --explicit-package-bases --exclude /test_ examples/many_models
 	MYPYPATH=python-worker/python $(MYPY)/tools --follow-imports=silent --explicit-package-bases docs/tools
 

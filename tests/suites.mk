@@ -14,7 +14,7 @@ endif
 # Most tests wait for other processes, so suites run more tests at a time than small machines have cores.
 PYTEST := python -m pytest -q -rfEs
 PARALLEL := --dist loadfile -n
-MODEL_EXAMPLES := $(addprefix examples/,chat chat_engine embedding image_classification many_models rag rerank speech stable_diffusion steps)
+MODEL_EXAMPLES := $(addprefix examples/,chat chat_engine embedding image_classification lora many_models rag rerank speech stable_diffusion steps)
 # The profiles in .config/nextest.toml select the Rust tests. Without nextest, `cargo test` runs them.
 NEXTEST := $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo $(CARGO) nextest run --workspace)
 # Long tests are in modules with the name `long`. Both runners accept this option.

@@ -83,6 +83,19 @@ def test_concurrent_prompts_get_the_images_of_the_library(service, client, expec
     assert [matches(image, expected) for image in images] == [[0], [1], [2], [3]] * 2
 
 
+def test_concurrent_requests_get_their_own_size_and_steps(service, client, pipeline, map_concurrently):
+    import torch
+
+    def draw(each):
+        return client.draw(service.url, "a red fox", 1, width=each[0], height=each[1], steps=each[2])
+
+    settings = [(16, 16, 1), (16, 16, 3), (24, 8, 1), (8, None, 1)] * 2
+    for (width, height, steps), image in zip(settings, map_concurrently(draw, settings), strict=True):
+        (alone,) = pipeline("a red fox", height or width, width, steps, generator=torch.manual_seed(1)).images
+        alone.save(file := io.BytesIO(), "JPEG", quality=90)
+        assert matches(image, [file.getvalue()])
+
+
 def test_prompt_without_a_seed_gets_a_new_image(service, client):
     assert not matches(client.draw(service.url, "a red fox"), [client.draw(service.url, "a red fox")])
 
@@ -95,14 +108,21 @@ def test_client_writes_the_file(service, run_client, expected, tmp_path, flags):
 
 @pytest.mark.parametrize(("cancelled", "reports"), [([True, False], [0.25, 0.5, 0.75, 1]), ([True, True], [0.25])])
 def test_steps_report_progress_until_the_whole_batch_is_cancelled(pipeline, cancelled, reports):
-    contexts = [Mock(Context, cancelled=Mock(return_value=each)) for each in cancelled]
-    runpy.run_path(str(SCRIPT))["Draw"].forward(Mock(pipeline=pipeline, steps=4), ["a", "b"], contexts)
+    contexts = [Mock(Context, batch_key=(None, None, 4), cancelled=Mock(return_value=each)) for each in cancelled]
+    runpy.run_path(str(SCRIPT))["Draw"].forward(Mock(pipeline=pipeline), ["a", "b"], contexts)
     assert [call.args[0] for call in contexts[1].progress.mock_calls] == reports
 
 
 @pytest.mark.parametrize(
     ("data", "message"),
-    [({}, "`prompt`"), (["a fox"], "got `array`"), ({"prompt": "a", "seed": -1}, "$.seed"), ({"size": 9}, "`size`")],
+    [
+        ({}, "`prompt`"),
+        (["a fox"], "got `array`"),
+        ({"prompt": "a", "seed": -1}, "$.seed"),
+        ({"size": 9}, "`size`"),
+        ({"prompt": "a", "width": 9}, "$.width"),
+        ({"prompt": "a", "steps": 0}, "$.steps"),
+    ],
 )
 def test_invalid_request_is_rejected(service, post, data, message):
     status, _, body = post(f"{service.url}/inference", msgpack.encode(data))
