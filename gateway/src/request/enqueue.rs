@@ -248,7 +248,7 @@ impl PendingResponse {
     /// Returns the responder for the dispatcher, and the receiver of its response.
     fn new(route: &Route, headers: &HeaderMap, received: &ReceivedRequest) -> (Responder, Self) {
         match route.kind {
-            RouteKind::Connections { .. } | RouteKind::Engine => {
+            RouteKind::Connections { .. } | RouteKind::Engine | RouteKind::WebSockets => {
                 // The number of attempts limits the length of the channel.
                 let (sender, tunnels) = mpsc::unbounded_channel();
                 (Responder::new(TunnelSender(sender)), Self::Tunnels(tunnels))

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use mosec_dispatch::retry::FailureCause;
 use mosec_dispatch::{Payload, Request, pin};
 use mosec_shm_ring::ITEM_KEY_NAME;
-use mosec_types::ErrorCode;
+use mosec_types::{ErrorCode, StageSpec};
 use tokio::time::{Instant, timeout};
 
 use super::Worker;
@@ -16,6 +16,7 @@ use super::added_header::add_header;
 use super::batch::{BatchPlace, QueuedRequest};
 use super::engine::{Engine, Input};
 use super::response_ends::ResponseEnds;
+use crate::outliers::Verdict;
 use crate::pool::Pool;
 
 /// Time for which a request stays with a Python worker that has closed its connection without a response. The process is
@@ -23,6 +24,16 @@ use crate::pool::Pool;
 const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same time for an engine, unless it proves to be healthy. Three failed health checks and its stop take 18 s.
 const ENGINE_EXIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Age at which an open WebSocket counts for its replica. The trial after a failure could otherwise take hours.
+const WEBSOCKET_TRIAL: Duration = Duration::from_secs(2);
+
+impl Pool {
+    pub(super) fn has_websockets(&self) -> bool {
+        self.spec
+            .stage(self.stage.stage)
+            .is_some_and(StageSpec::is_websocket_worker)
+    }
+}
 
 impl Worker {
     /// Connects a request with the process. When the connection has ended, responds or returns the request to its owner.
@@ -103,9 +114,10 @@ impl Worker {
         });
         let (tunnel, mut closed) = engine.connect(input.filter(|_| !pool.has_engines())).await?;
         let connected = self.with_request(number, item, |request, _| {
-            let caller = pool
-                .has_calls()
-                .then(|| pool.callers.begin(request, Instant::now()));
+            let caller = pool.has_calls().then(|| {
+                pool.callers
+                    .begin(request, (!pool.has_websockets()).then(Instant::now))
+            });
             let mut tunnel = match pool.health_path() {
                 Some(path) if request.asks_for_crash_check() => {
                     engine.clone().report_crash(tunnel, path.into())
@@ -136,6 +148,15 @@ impl Worker {
             place.clone()
         }) {
             pool.clear_suspect(&place);
+            if pool.has_websockets() {
+                let place = Arc::downgrade(&{ place });
+                if let Ok(response) = timeout(WEBSOCKET_TRIAL, &mut closed).await {
+                    return Ok(response.ok());
+                }
+                if let Some(place) = place.upgrade() {
+                    place.record(Verdict::Success, Duration::ZERO, None, Instant::now());
+                }
+            }
         }
         Ok(closed.await.ok())
     }
