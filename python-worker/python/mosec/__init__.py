@@ -31,7 +31,7 @@ from mosec.response import FileResponse, Response
 from mosec.runtime import Runtime
 from mosec.server import Server
 from mosec.upload import Upload
-from mosec.worker import Done, SSEWorker, StepWorker, Worker
+from mosec.worker import Done, SSEWorker, StepWorker, WebSocketWorker, Worker
 
 __all__ = [
     "CallError",
@@ -52,6 +52,7 @@ __all__ = [
     "StepWorker",
     "Upload",
     "ValidationError",
+    "WebSocketWorker",
     "Worker",
     "batch_key",
     "get_logger",

@@ -6,12 +6,14 @@ with TestClient(server) as client:
 ```
 """
 
+import base64
 import contextlib
 import copy
 import dataclasses
 import json
 import os
 import secrets
+import socket
 import tempfile
 import threading
 import time
@@ -28,7 +30,7 @@ from mosec._options.keys import parse_key_options
 from mosec._user_code import source
 from mosec.server import Server
 
-__all__ = ["StartError", "StatusError", "TestClient", "TestResponse"]
+__all__ = ["StartError", "StatusError", "TestClient", "TestResponse", "TestWebSocket"]
 
 _ADDRESS = "127.0.0.1"
 # Seconds between two checks whether the service is ready.
@@ -95,6 +97,44 @@ class TestResponse:
         if self._content is None:
             self._content = self._response.read()
         return self._content
+
+
+class TestWebSocket:
+    """A connection from `TestClient.websocket`."""
+
+    __test__ = False
+
+    def __init__(self, connection: socket.socket, response: HTTPResponse) -> None:
+        from wsproto.frame_protocol import FrameProtocol
+
+        #: Set when `receive` reaches the end. 1006 means that the connection broke.
+        self.close_code: int | None = None
+        self._reason = ""
+        self._socket, self._input = connection, response.fp
+        self._frames = FrameProtocol(client=True, extensions=[])
+
+    def send(self, message: Any) -> None:
+        """Sends `bytes` as a binary message, `str` as a text, and other values as JSON."""
+        is_plain = isinstance(message, str | bytes | bytearray)
+        self._socket.sendall(self._frames.send_data(message if is_plain else json.dumps(message)))
+
+    def receive(self) -> Any:
+        """Returns the next message as `bytes` or `str`. After the last one, raises `ConnectionError` with the code."""
+        parts: list[Any] = []
+        while self.close_code is None:
+            frame: Any = next(self._frames.received_frames(), None)
+            if frame is None:
+                self._frames.receive_bytes(data := self._input.read1())
+                self.close_code = None if data else 1006
+            elif frame.opcode.name == "CLOSE":
+                self.close_code, self._reason = int(frame.payload[0]), frame.payload[1]
+            elif frame.opcode.name == "PING":
+                self._socket.sendall(self._frames.pong(frame.payload))
+            elif not frame.opcode.iscontrol():
+                parts.append(frame.payload)
+                if frame.message_finished:
+                    return "".join(parts) if frame.opcode.name == "TEXT" else b"".join(parts)
+        raise ConnectionError(f"the WebSocket has closed with {self.close_code} {self._reason}".strip())
 
 
 class TestClient:
@@ -229,6 +269,22 @@ class TestClient:
                 connection.request(method, path, body, all_headers)
             with connection.getresponse() as response:
                 yield TestResponse(response)
+
+    @contextlib.contextmanager
+    def websocket(self, path: str, *, headers: Mapping[str, str] | None = None) -> Iterator[TestWebSocket]:
+        """Opens a WebSocket for a `with` block. Raises `StatusError` if the service refuses it. Needs `wsproto`."""
+        handshake = {"connection": "upgrade", "upgrade": "websocket", "sec-websocket-version": "13"}
+        handshake["sec-websocket-key"] = base64.b64encode(os.urandom(16)).decode()
+        with contextlib.closing(HTTPConnection(_ADDRESS, self._port(), timeout=self._timeout)) as connection:
+            connection.request("GET", path, headers={**handshake, **(headers or {})})
+            with connection.getresponse() as response:
+                if response.status != 101:
+                    TestResponse(response).raise_for_status()
+                    raise StatusError(f"{path} has no WebSocket: it responded with status {response.status}")
+                opened = TestWebSocket(connection.sock, response)
+                yield opened
+                with contextlib.suppress(OSError):
+                    connection.sock.sendall(opened._frames.close(1000))
 
     def _spec(self, server: Server) -> dict[str, Any]:
         server._routes.require_any()

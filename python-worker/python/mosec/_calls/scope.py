@@ -106,7 +106,8 @@ class Scope:
 
     def seconds_left(self) -> float:
         """Returns the timeout for a new call."""
-        return max(0.0, self.state.expires_at - time.monotonic()) if self._request else self._scopes.timeout
+        left = min(self.state.expires_at - time.monotonic(), self.state.max_call_seconds)
+        return max(0.0, left) if self._request else self._scopes.timeout
 
     def add(self, call: Call) -> None:
         self.calls[call] = asyncio.current_task()

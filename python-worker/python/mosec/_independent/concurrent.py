@@ -11,7 +11,7 @@ import sysconfig
 import threading
 import time
 import traceback
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
@@ -59,6 +59,7 @@ class ConcurrentLoop:
     """Handles each request in a task of its own."""
 
     _channel: Any
+    _create_exchange: Callable[..., Exchange] = Exchange
 
     def __init__(self, worker: Worker, size: int, limit: TimeLimit) -> None:
         """`size`: maximum number of `forward` calls at the same time."""
@@ -99,7 +100,7 @@ class ConcurrentLoop:
             threading.Thread(target=self._watch_loop, args=(loop, times), daemon=True).start()
         deadlines = asyncio.create_task(self._check_deadlines())
         try:
-            await serve_requests(channel, self._worker, self._handle)
+            await serve_requests(channel, self._worker, self._handle, self._create_exchange)
         finally:
             deadlines.cancel()
             self._checked_at = math.inf

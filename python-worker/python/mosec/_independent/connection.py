@@ -34,7 +34,7 @@ _CREDENTIALS = struct.Struct("iII")
 # Maximum size of the head of a request. Gateways accept 64 KiB from clients, and add some headers.
 _MAX_HEAD_BYTES = 128 * 1024
 # Maximum number of unread bytes before a worker waits for the client.
-_MAX_UNREAD_BYTES = 1024 * 1024
+MAX_UNREAD_BYTES = 1024 * 1024
 # Time without data after which a stream of events gets a comment. The first one comes later, because an error has a
 # status of its own only if nothing was sent before.
 _KEEP_ALIVE_SECONDS = 3.0
@@ -171,7 +171,7 @@ class Exchange:
     @property
     def is_full(self) -> bool:
         """Whether the client has too much unread data."""
-        return self._writer.transport.get_write_buffer_size() > _MAX_UNREAD_BYTES
+        return self._writer.transport.get_write_buffer_size() > MAX_UNREAD_BYTES
 
     async def drain(self) -> None:
         """Waits until the client has read enough or has disconnected."""
@@ -208,7 +208,12 @@ def replace_process(channel: Any, reason: str, started: Sequence[Exchange], flus
     gpu_errors.replace_process(channel, reason, [exchange.state.number for exchange in started])
 
 
-async def serve_requests(channel: Any, worker: Worker, handle: Callable[[Exchange], Awaitable[None]]) -> None:
+async def serve_requests(
+    channel: Any,
+    worker: Worker,
+    handle: Callable[[Exchange], Awaitable[None]],
+    create: Callable[..., Exchange] = Exchange,
+) -> None:
     """Calls `handle` for each request until the node agent stops the worker. Then closes the remaining connections."""
     loop = asyncio.get_running_loop()
     stopped = asyncio.Event()
@@ -225,7 +230,7 @@ async def serve_requests(channel: Any, worker: Worker, handle: Callable[[Exchang
             writer.close()
             return
         try:
-            exchange = await _read_request(reader, writer, worker)
+            exchange = create(*await _read_request(reader, writer), worker, writer)
         except (asyncio.IncompleteReadError, ConnectionError):
             writer.close()  # the client has disconnected
             return
@@ -257,13 +262,14 @@ def _peer_process(writer: asyncio.StreamWriter) -> int:
 
 
 async def _close_after_disconnect(reader: asyncio.StreamReader, exchange: Exchange) -> None:
-    # The gateway sends nothing after the request, so this returns when it closes the connection.
+    # The gateway sends nothing after the request, so this returns when it closes the connection. The frames of a
+    # WebSocket do not pass `reader`.
     with contextlib.suppress(ConnectionError):
         await reader.read(1)
     exchange.close()
 
 
-async def _read_request(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, worker: Worker) -> Exchange:
+async def _read_request(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> tuple[RequestState, Input]:
     """Reads a request. The node agent sends its payload, and then the gateway sends its HTTP head."""
     flags, length = _INPUT_HEADER.unpack(await reader.readexactly(_INPUT_HEADER.size))
     payload = await reader.readexactly(length)
@@ -273,7 +279,7 @@ async def _read_request(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
     headers = dict(fields)
     body = Input(payload, bool(flags & INGRESS), headers.get(b"mosec-stream") == b"false", not flags & EGRESS)
     body.wants_progress = PROGRESS_HEADER in headers
-    writer.transport.set_write_buffer_limits(high=_MAX_UNREAD_BYTES)
+    writer.transport.set_write_buffer_limits(high=MAX_UNREAD_BYTES)
     method, target, _ = head.split(b" ", 2)
     fields += [(b"@method", b"GET" if method == b"HEAD" else method), (b"@query", target.partition(b"?")[2])]
     if b"mosec-job-id" in headers:  # only the gateway can set it
@@ -282,7 +288,7 @@ async def _read_request(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
         fields.append((b"@key-name", headers[b"mosec-key-name"]))
     header_lines = b"".join(b"%b:%b\n" % field for field in fields)
     state = RequestState(int(headers.get(b"x-request-id", b"0"), 16), header_lines, flags)
-    return Exchange(state, body, worker, writer)
+    return state, body
 
 
 _old_names.add_to(__name__)

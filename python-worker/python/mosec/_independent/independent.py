@@ -17,7 +17,7 @@ from mosec._process.signals import install_signal_handlers
 from mosec._user_code.callees import check_caller
 from mosec.log import internal_logger
 from mosec.runtime import require_concurrency
-from mosec.worker import StepWorker, Worker, is_async, worker_label
+from mosec.worker import StepWorker, WebSocketWorker, Worker, is_async, worker_label
 
 # Default of `--forward-grace`, in ms.
 _FORWARD_GRACE = 10_000
@@ -62,7 +62,12 @@ def _run_async(channel: Any, worker_class: type[Worker], spec: dict[str, Any], s
 
     with _event_loop() as event_loop:
         worker, loop_class = event_loop.run(create_in_event_loop())
-        loop = loop_class(worker, size, limit)
+        if isinstance(worker, WebSocketWorker):
+            from mosec._independent.websocket_loop import WebSocketLoop
+
+            loop: ConcurrentLoop = WebSocketLoop(worker, size, limit, spec["max_request_bytes"])
+        else:
+            loop = loop_class(worker, size, limit)
         if size == 1:
             internal_logger().info(
                 "%s other requests wait while `forward` awaits: set `max_concurrency` to serve them at the same time",

@@ -14,7 +14,7 @@ from typing import Any
 
 from mosec import _native, _old_names, errors
 from mosec._modes import usage
-from mosec._responses.complete import unpack
+from mosec._responses.complete import WEBSOCKET, unpack
 from mosec.log import internal_logger
 from mosec.worker import Worker, splits
 
@@ -54,7 +54,8 @@ def run(spec: dict[str, Any], gateway: dict[str, Any], directory: str) -> None:
     try:
         logger.info("dry run init successful")
         for number, route in enumerate(spec["routes"]):
-            if "engine" not in spec["stages"][route["stages"][0]]:
+            first = spec["stages"][route["stages"][0]]
+            if "engine" not in first and first["mime"] != WEBSOCKET:
                 _run_route(service, spec, number, directory)
     finally:
         service.stop()

@@ -10,7 +10,7 @@ from typing import Any, Union, get_args, get_origin, get_type_hints
 from mosec import _old_names, _reflection
 from mosec._results.models import without_metadata
 from mosec.response import Response
-from mosec.worker import StepWorker, Worker, splits, yields
+from mosec.worker import StepWorker, WebSocketWorker, Worker, splits, yields
 
 _BATCHES = (list, abc.Sequence, abc.Collection, abc.Iterable)
 _ITERATORS = (abc.Iterable, abc.Iterator, abc.Generator, abc.AsyncIterable, abc.AsyncIterator, abc.AsyncGenerator)
@@ -22,6 +22,8 @@ def request_type(worker: type[Worker], batching: bool, with_metadata: bool = Fal
     With `batching`, `forward` gets lists, so `list[T]` yields `T`. Raises an error if the annotation cannot be
     resolved. `with_metadata`: keeps `Annotated`.
     """
+    if issubclass(worker, WebSocketWorker):
+        return Any
     name = "forward"
     if issubclass(worker, StepWorker):
         name, batching = "start", False

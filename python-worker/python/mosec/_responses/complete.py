@@ -10,9 +10,11 @@ from mosec._results.plain import BINARY
 from mosec._results.to_json import encode_compact
 from mosec.errors import EncodingError, HTTPError
 from mosec.response import Response
-from mosec.worker import Worker, sends_parts
+from mosec.worker import WebSocketWorker, Worker, sends_parts
 
 EVENT_STREAM = "text/event-stream"
+# `WEBSOCKET_MIME` of crates/types/src/spec/websockets.rs.
+WEBSOCKET = "application/vnd.mosec.websocket"
 JSON = "application/json"
 TEXT = "text/plain; charset=utf-8"
 STATUSES_WITHOUT_BODY = (204, 304)
@@ -83,6 +85,8 @@ def to_response(worker: Worker, result: Any) -> Response:
 @functools.cache
 def mime_of(worker: type[Worker]) -> str:
     """Returns the content type of a worker's responses. For parts, the default is a stream of events."""
+    if issubclass(worker, WebSocketWorker):
+        return WEBSOCKET
     return EVENT_STREAM if sends_parts(worker) and not has_own_mime(worker) else worker.resp_mime_type
 
 

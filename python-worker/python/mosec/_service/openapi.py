@@ -15,13 +15,14 @@ from mosec._responses.complete import mime_of
 from mosec._service.schemas import ANY_VALUE, COMPONENTS, Schemas
 from mosec.log import internal_logger
 from mosec.runtime import Runtime
-from mosec.worker import Worker, sends_parts
+from mosec.worker import WebSocketWorker, Worker, sends_parts
 
 # Same as `MAX_OPENAPI_BYTES` in crates/types/src/spec/mod.rs.
 _MAX_BYTES = 1024 * 1024
 _ONE_FILE = {"type": "object", "properties": {"file": upload.SCHEMA}, "required": ["file"]}
 _TEXT = {"type": "string"}
 _ENGINE = {"summary": "Engine", "description": "An engine serves all methods and all paths below this one."}
+_WEBSOCKET = {"get": {"summary": "WebSocket", "responses": {"101": {"description": "The WebSocket is open."}}}}
 _METHODS_WITH_BODY = ("POST", "PUT", "PATCH")
 _ERRORS = {
     400: "The request could not be decoded, or the worker rejected it.",
@@ -98,6 +99,9 @@ def _build_document(
         shared, _, index = path.partition(" ")
         if index and shared in routes:  # not the names of the models, because the document is public
             paths[shared].setdefault("x-mosec-routes", {})[index] = {"post": operation}
+            continue
+        if issubclass(stages[0].worker, WebSocketWorker):
+            paths[path] = dict(_WEBSOCKET)
             continue
         paths[path] = {
             method.lower(): operation if method in _METHODS_WITH_BODY else _with_query(operation, request, schemas)
