@@ -3,7 +3,7 @@
 # Servers that `make bench` compares, and other options of bench/run.py.
 BENCH_ARGS ?= --mosec $(REFERENCE)/bin/python --embedded $(BIN)/python --fastapi $(REFERENCE)/bin/python
 
-REPORT_VENVS := $(VENV)/.test $(patsubst %,target/%-venv/.installed,autoscaling jobs models reference)
+REPORT_VENVS := $(VENV)/.test $(patsubst %,target/%-venv/.installed,autoscaling jobs models reference tensors) $(TRITON)/.complete
 
 bench-report: $(if $(MEASURE),,install-wheel) $(REPORT_VENVS) ## measure one commit on a quiet machine, and write bench/REPORT.md and the README's figures
 	PYTHONPATH=bench exec $(PYTHON) -m report $(or $(MEASURE),$(VENV)) $(PARTS) \
@@ -27,6 +27,9 @@ bench-calls: $(if $(MEASURE),,install-wheel) target/autoscaling-venv/.installed 
 
 bench-sockets: $(VENV)/.test install-wheel $(REFERENCE)/.installed ## hold 1,000 WebSockets that call a batched model, beside FastAPI
 	PYTHONPATH=tests $(BIN)/python bench/sockets/compare.py $(SOCKETS_ARGS)
+
+bench-tensors: $(if $(MEASURE),,install-wheel) $(TENSORS)/.installed $(TRITON)/.complete ## compare tensors over HTTP and gRPC with Triton, and the ONNX worker with ONNX Runtime alone
+	PYTHONPATH=bench:tests $(TENSORS)/bin/python bench/tensors/compare.py $(or $(MEASURE),$(VENV)) $(TENSORS_ARGS)
 
 bench-overload: $(if $(MEASURE),,install-wheel) ## measure the answers in time under overload, for services of many shapes
 	PYTHONPATH=tests $(PYTHON) bench/overload/shapes.py $(or $(MEASURE),$(VENV)) $(OVERLOAD_ARGS)

@@ -15,6 +15,7 @@ check-python: $(VENV)/.test ## run Ruff and mypy
 	  configs/release/*.py configs/helm/mosec/files/*.py examples/automation/service/*.py bench/offline.py bench/calls/*.py \
 	  tests/clients/services/*.py bench/starts/*.py $(addprefix bench/,advice.py agreement.py console_overview.py first_commands.py request_cost.py)
 	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/jobs/*.py bench/report
+	MYPYPATH=python-worker/python:tests:bench $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/tensors/*.py bench/tensors/service/*.py
 	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/autoscaling/*.py bench/offline.py
 	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/overload/*.py bench/overload/service/*.py
 	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/sockets/*.py bench/sockets/service/*.py

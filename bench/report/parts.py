@@ -19,6 +19,7 @@ _RAY = "--ray target/autoscaling-venv"
 _JOBS = "target/jobs-venv/bin/python bench/jobs/compare.py {wheel} --parts"
 _STARTS = f"{{models}}/bin/python bench/starts/starts.py {_RAY}"
 _EMBEDDINGS = "{models}/bin/python bench/embeddings.py"
+_TENSORS = "target/tensors-venv/bin/python bench/tensors/compare.py {wheel} --parts"
 _PYTHON = "{wheel}/bin/python"
 _TOOLS = "{tools}/bin/python"
 _RUN = (
@@ -42,6 +43,8 @@ PARTS = {
         f"{_FEW_MODELS} --rounds 7",
         smoke=f"{_FEW_MODELS} --rounds 1",
     ),
+    "tensors": Part(f"{_TENSORS} echo", 150, "--seconds 2", smoke=_ONCE),
+    "tensors-onnx": Part(f"{_TENSORS} onnx", 125, smoke=_ONCE),
     "queries": Part(
         f"{_EMBEDDINGS} queries",
         60,

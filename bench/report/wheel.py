@@ -44,18 +44,21 @@ def install(venv: Path, directory: Path) -> dict[str, Path]:
     Each has a copy of the wheel, and then finds the libraries of another environment. The copy hides any other build
     in that environment, and does not change if `venv` does.
     """
-    for name, libraries in _LIBRARIES.items():
-        new = directory / name
-        subprocess.run([venv / "bin/python", "-m", "venv", "--without-pip", new], check=True)
-        for package in filter(Path.is_dir, _packages(venv).glob("*mosec*")):
-            shutil.copytree(package, _packages(new) / package.name)
-        for script in venv.glob("bin/mosec*"):
-            copy = Path(shutil.copy(script, new / "bin"))
-            copy.write_text(f"#!{new}/bin/python\n{script.read_text()}")  # agents start workers with their own Python
-        if libraries:
-            line = f"import site; site.addsitedir({str(_packages(ROOT / libraries))!r})\n"
-            (_packages(new) / "libraries.pth").write_text(line)
-    return {name: directory / name for name in _LIBRARIES}
+    return {name: combine(venv, directory / name, libraries) for name, libraries in _LIBRARIES.items()}
+
+
+def combine(venv: Path, new: Path, libraries: str | None) -> Path:
+    """Creates and returns `new`, with the wheel of `venv` and the packages of the environment `libraries`."""
+    subprocess.run([venv / "bin/python", "-m", "venv", "--without-pip", new], check=True)
+    for package in filter(Path.is_dir, _packages(venv).glob("*mosec*")):
+        shutil.copytree(package, _packages(new) / package.name)
+    for script in venv.glob("bin/mosec*"):
+        copy = Path(shutil.copy(script, new / "bin"))
+        copy.write_text(f"#!{new}/bin/python\n{script.read_text()}")  # agents start workers with their own Python
+    if libraries:
+        line = f"import site; site.addsitedir({str(_packages(ROOT / libraries))!r})\n"
+        (_packages(new) / "libraries.pth").write_text(line)
+    return new
 
 
 def _packages(venv: Path) -> Path:

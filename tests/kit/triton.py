@@ -1,11 +1,10 @@
 """Runs Triton's Python backend and perf_analyzer, which `make target/triton-venv/.complete` installs."""
 
-import csv
+import re
 import subprocess
 import sys
-import tempfile
 from collections.abc import Mapping, Sequence
-from pathlib import Path
+from typing import NamedTuple
 
 from .addresses import free_address
 from .client import fetch
@@ -56,14 +55,19 @@ class Triton(Sandbox):
         self.wait_until(lambda: fetch(f"{self.http}/v2/health/ready").status == 200, "Triton", ignore=(OSError,))
 
 
-def perf_analyzer(address: str, model: str, *flags: object) -> dict[str, str]:
-    """Measures one load, and returns the columns of the report, such as `Inferences/Second`. No request may fail."""
+class Report(NamedTuple):
+    requests: int
+    #: Rows per second.
+    rate: float
+    p99_seconds: float
+
+
+def perf_analyzer(address: str, model: str, *flags: object) -> Report:
+    """Measures one load. No request may fail."""
     libraries = [INSTALLATION / "packages/nvidia/cuda_runtime/lib", *INSTALLATION.glob("debian/usr/lib/*")]
-    variables = environment({"LD_LIBRARY_PATH": ":".join(map(str, libraries)), "no_proxy": address.split(":")[0]})
-    with tempfile.TemporaryDirectory() as directory:
-        report = Path(directory, "report.csv")
-        command = [INSTALLATION / "bin/perf_analyzer", "-u", address, "-m", model, "-f", report, *flags]
-        done = subprocess.run([*map(str, command)], env=variables, capture_output=True, text=True, timeout=TIMEOUT)
-        assert done.returncode == 0, f"{done.args} exited with {done.returncode}:\n{done.stdout}{done.stderr}"
-        (row,) = csv.DictReader(report.read_text().splitlines())
-    return row
+    variables = environment({"LD_LIBRARY_PATH": ":".join(map(str, libraries))}, inherit=False)
+    command = [INSTALLATION / "bin/perf_analyzer", "-u", address, "-m", model, *flags]
+    done = subprocess.run([*map(str, command)], env=variables, capture_output=True, text=True, timeout=TIMEOUT)
+    found = re.search(r"(?s)Request count: (\d+).*?Throughput: (\S+).*?p99 latency: (\d+)", done.stdout)
+    assert done.returncode == 0 and found, f"{done.args} exited with {done.returncode}:\n{done.stdout}{done.stderr}"
+    return Report(int(found[1]), float(found[2]), int(found[3]) / 1e6)
