@@ -36,7 +36,7 @@ demo-models: $(if $(shell command -v llama-server),,$(LLAMA)/.installed) $(MODEL
 test: ## run the main tests
 	@$(CHECK_TOOLS)
 	@$(MAKE) --no-print-directory --silent --jobs=2 $(VENV)/.test build-tests
-	@$(MAKE) --no-print-directory test-python test-rust
+	@$(MAKE) --no-print-directory test-python test-rust test-tensors
 
 verify: ## lint and test one component, for example with DIR=gateway or DIR=python-worker
 	@test -f "$(DIR)/src/lib.rs" || { echo "DIR=$(DIR) is not a component: use one of" $(COMPONENTS) >&2; exit 1; }

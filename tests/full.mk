@@ -8,7 +8,7 @@ part.cluster := test-cluster test-timing
 part.hosts := test-hosts test-observability
 part.builds := test-install test-loom test-releases
 part.examples := test-examples test-web test-recipes
-part.models := test-models
+part.models := test-models test-tensors
 part.behavior-1 := test-behavior SHARD=1/4
 part.behavior-2 := test-behavior SHARD=2/4
 part.behavior-3 := test-behavior SHARD=3/4
