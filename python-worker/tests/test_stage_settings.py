@@ -123,7 +123,7 @@ def test_every_setting_reaches_the_specification(settings: Any, append: Any, bas
 
     parameters = inspect.signature(append).parameters
     defaults = {field.name: field.default for field in dataclasses.fields(settings)}
-    assert set(parameters) - {"self", "route", "methods", "public", "models", "jobs"} == set(defaults)
+    assert set(parameters) - {"self", "route", "methods", "public", "models", "jobs", "protocol"} == set(defaults)
     assert [name for name, value in defaults.items() if value not in (parameters[name].default, MISSING)] == []
     assert set(defaults) - {"start_method"} == set(values), "each setting needs a value in this file"
     assert [name for name, value in values.items() if spec(**{name: value}) == spec()] == []

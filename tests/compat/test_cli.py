@@ -68,6 +68,7 @@ KEYWORD_PARAMETERS += ["delivery=None", "max_wait=None", "preload=None"]
                     "models=()",
                     *KEYWORD_PARAMETERS,
                     "jobs=False",
+                    "protocol=None",
                 ],
                 "Server.register_runtime": ["methods=None", "public=()", "jobs=()"],
             }.items()

@@ -165,6 +165,7 @@ pub fn feature_format(feature: Feature) -> Format {
         Feature::IncludeUsage | Feature::StickyResponses | Feature::Calls => FOURTH,
         Feature::ModelPaths | Feature::ModelUrls => FOURTH,
         Feature::RepoTypes | Feature::Preload | Feature::Jobs => FOURTH,
+        Feature::OpenInference => FIFTH,
         Feature::Conda | Feature::Sessions | Feature::RootRoute | Feature::WebSockets => FIFTH,
         Feature::LargePayloads => FIFTH,
         Feature::RouteTimeout | Feature::FileAttributes | Feature::KeySuccessors => FIFTH,
@@ -288,11 +289,16 @@ fn route_format(route: &RouteSpec) -> Format {
         models,
         jobs,
         timeout,
+        protocol,
     } = route;
     format_if(*public || !methods.is_empty() || !strip.is_empty(), SECOND)
         .max(format_if(!models.is_empty(), feature_format(Feature::Models)))
         .max(format_if(path == "/", feature_format(Feature::RootRoute)))
         .max(format_if(jobs.is_some(), feature_format(Feature::Jobs)))
+        .max(format_if(
+            protocol.is_some(),
+            feature_format(Feature::OpenInference),
+        ))
         .max(format_if(
             timeout.is_some(),
             feature_format(Feature::RouteTimeout),

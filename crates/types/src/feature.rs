@@ -73,6 +73,8 @@ pub enum Feature {
     LargePayloads,
     /// [`StageSpec::is_websocket_worker`](crate::StageSpec::is_websocket_worker).
     WebSockets,
+    /// [`RouteSpec::protocol`](crate::RouteSpec::protocol).
+    OpenInference,
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.
@@ -85,7 +87,7 @@ impl Feature {
     /// The last feature of 0.2.0. That release must run pipelines with its features, so they are not listed as required.
     const LAST_UNLISTED: Self = Self::ModelFiles;
 
-    const ALL: [Self; 30] = [
+    const ALL: [Self; 31] = [
         Self::Args,
         Self::MaxBatchCost,
         Self::SplitRequest,
@@ -116,6 +118,7 @@ impl Feature {
         Self::RootRoute,
         Self::LargePayloads,
         Self::WebSockets,
+        Self::OpenInference,
     ];
 
     /// Returns the name in messages between processes, which never changes.
@@ -145,6 +148,7 @@ impl Feature {
             Self::WebSockets => "WebSocketWorker",
             Self::Preload => "preload",
             Self::Jobs => "jobs",
+            Self::OpenInference => "open_inference",
             Self::LargePayloads => "max_request_size above 64MiB",
             Self::RouteTimeout => "timeout of a route",
             Self::FileAttributes => "model_files with attributes",
@@ -201,6 +205,7 @@ impl Feature {
             Self::Calls => spec.calls().next().is_some(),
             Self::Preload => spec.stages.iter().any(|stage| stage.preload),
             Self::Jobs => spec.has_jobs(),
+            Self::OpenInference => spec.routes.iter().any(|route| route.protocol.is_some()),
             Self::LargePayloads => spec.has_large_payloads(),
             Self::RouteTimeout => spec.routes.iter().any(|route| route.timeout.is_some()),
             Self::FileAttributes => spec.required_features.contains(feature.name()),

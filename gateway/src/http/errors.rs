@@ -43,12 +43,16 @@ pub(crate) enum ErrorFormat {
     Anthropic,
     /// The same as for OpenAI, with another `message` at the top level.
     Cohere,
+    /// `{"error": "text"}`, as in the Open Inference Protocol.
+    Tensors,
 }
 
 impl ErrorFormat {
     /// Returns the format for a request to a route.
     pub(crate) fn of(route: &Route, headers: &HeaderMap) -> Self {
-        if route.is_engine() || route.model.is_some() {
+        if route.has_tensors {
+            Self::Tensors
+        } else if route.is_engine() || route.model.is_some() {
             Self::json_for(headers)
         } else {
             Self::of_client(headers)
@@ -125,9 +129,18 @@ pub(crate) fn to_json(format: ErrorFormat, status: u16, code: &str, text: &[u8])
     match format {
         ErrorFormat::Anthropic => body["type"] = "error".into(),
         ErrorFormat::Cohere => body["message"] = message.into(),
+        ErrorFormat::Tensors => body["error"] = message.into(),
         ErrorFormat::Text | ErrorFormat::OpenAi => {}
     }
     body.to_string()
+}
+
+/// Returns the text of an error that may have the format [`ErrorFormat::Tensors`].
+pub(crate) fn tensor_error_text(body: &[u8]) -> String {
+    let object: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
+    object["error"]
+        .as_str()
+        .map_or_else(|| String::from_utf8_lossy(body).into_owned(), str::to_owned)
 }
 
 /// The error of a request that has no response from a replica of its last stage.

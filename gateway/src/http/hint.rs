@@ -16,6 +16,8 @@ pub(crate) const DOUBLE_VERSION: &str =
     "the client adds the version to the path: remove /v1 from its base URL";
 pub(crate) const OTHER_ORIGIN: &str =
     "to let a page of another origin call this path, add its origin to --cors-origins";
+pub(crate) const COMPRESSED_TENSORS: &str =
+    "the body is compressed: send it uncompressed, or use gzip and start the server with --compression";
 /// For data that a stage has created.
 pub(crate) const RESULT_SIZE: &str = "between nodes, a result may have 64 MiB, or 1 GiB if `max_request_size` is above \
     64MiB; a call may have 64 MiB: store larger data elsewhere, and pass its URL";

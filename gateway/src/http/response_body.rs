@@ -18,7 +18,7 @@ pub(crate) enum ResponseBody {
     Full(FullBody),
     Events(Stream),
     Engine(Stream),
-    /// A complete result that is not in memory.
+    /// A complete result that is not in memory, or that has trailers.
     File(Stream),
     /// One of the others, which the access log measures. Only hyper sees it.
     Logged(Stream),

@@ -27,7 +27,7 @@ use crate::http::response::{self, HttpResponse};
 use crate::http::stall::StreamExecutor;
 use crate::request::inbound::{Inbound, Origin};
 use crate::shared::Shared;
-use crate::{jobs, request};
+use crate::{grpc, jobs, request};
 
 /// Maximum size of each buffer of a connection or stream. Hyper's default is 400 KiB.
 const BUFFER_BYTES: usize = 64 * 1024;
@@ -115,6 +115,7 @@ fn respond(
                 Ok(permit) if jobs::is_for_jobs(&shared, head) => {
                     (jobs::handle(&shared, &mut request).await, permit)
                 }
+                Ok(permit) if grpc::is_call(head) => (grpc::handle(&shared, &mut request).await, permit),
                 Ok(permit) => (request::handle(&shared, &mut request).await.response, permit),
                 Err(_) => (Box::pin(reject_request(&shared, &mut request)).await, None),
             },
@@ -173,7 +174,10 @@ fn reject_head() -> HttpResponse {
 
 /// Rejects a request through a proxy, because its client has too many.
 async fn reject_request(shared: &Shared, request: &mut Inbound) -> HttpResponse {
-    let format = ErrorFormat::of_client(&request.head.headers);
+    let format = match shared.router.routes.load().tensors.owned(request.head.uri.path()) {
+        Some(_) => ErrorFormat::Tensors,
+        None => ErrorFormat::of_client(&request.head.headers),
+    };
     request.discard_body().await;
     let text = with_client_limit(TOO_MANY_OF_CLIENT, shared.config.http.max_client_connections);
     let response = response::as_plain_text(response::text(StatusCode::TOO_MANY_REQUESTS, text));
@@ -181,6 +185,9 @@ async fn reject_request(shared: &Shared, request: &mut Inbound) -> HttpResponse 
     access_log::record(|line| line.error = Some(code));
     let mut response = format.apply(response, code);
     response.headers_mut().insert(RETRY_AFTER, 1.into());
+    if grpc::is_call(&request.head) {
+        response = grpc::to_status(response);
+    }
     response::complete(response, shared.new_request_id(), &request.head.method)
 }
 

@@ -95,7 +95,7 @@ fn list_broken_routes(shared: &Shared) -> String {
     text
 }
 
-fn describe_problem(shared: &Shared, route: &Route) -> Option<String> {
+pub(super) fn describe_problem(shared: &Shared, route: &Route) -> Option<String> {
     let (path, pipeline) = (&route.path, &route.pipeline.name);
     if let Some(feature) = &route.unmet_feature {
         return Some(format!("{path}: {feature}\n"));

@@ -9,6 +9,7 @@ mod openapi_jobs;
 mod openapi_keys;
 mod openapi_order;
 pub(crate) mod playground;
+pub(crate) mod tensors;
 
 use std::sync::atomic::Ordering;
 

@@ -6,7 +6,7 @@ use hyper::http::request::Parts;
 use mosec_types::{ErrorCode, RequestId};
 
 use super::inbound::Inbound;
-use super::{engine, key_rejection, models};
+use super::{engine, key_rejection, models, tensors};
 use crate::http::errors::{self, ErrorFormat, RequestError};
 use crate::http::reply::Reply;
 use crate::http::{cors, response};
@@ -54,6 +54,12 @@ pub(crate) async fn admit(shared: &Shared, request: &mut Inbound) -> Result<Admi
         let text = format!("the gateway cannot serve this route: {feature}");
         let error = RequestError::with_text(ErrorCode::NoReplica, text);
         return Err(reject(shared, &route, id, &request.head, error));
+    }
+    if route.has_tensors
+        && let Some(response) = tensors::prepare(shared, &route, &mut request.head)
+    {
+        Box::pin(request.discard_body()).await;
+        return Err(response::complete(*response, id, &request.head.method).into());
     }
     let head = &request.head;
     if route.kind == RouteKind::WebSockets {

@@ -24,6 +24,7 @@ mod response_id;
 pub(crate) mod route_settings;
 mod session_id;
 mod stream;
+mod tensors;
 
 use std::sync::Arc;
 
@@ -73,6 +74,7 @@ pub(crate) async fn run(shared: &Arc<Shared>, admitted: Admitted, request: &mut 
         true => Resender::of(&request.head.headers),
         false => None,
     };
+    let has_tensors = route.has_tensors;
     let mut meter = None;
     // Other methods return stored responses, whose tokens were counted before.
     if let Some(model) = &route.model
@@ -90,6 +92,9 @@ pub(crate) async fn run(shared: &Arc<Shared>, admitted: Admitted, request: &mut 
     } else {
         infer::handle(shared, route, id, request).await
     };
+    if has_tensors && reply.response.status().as_u16() >= 400 {
+        Box::pin(tensors::wrap_error(&mut reply.response)).await;
+    }
     // An engine may use its own IDs in its logs.
     if !(is_engine && reply.response.headers().contains_key(response::X_REQUEST_ID)) {
         response::add_request_id(&mut reply.response, id);

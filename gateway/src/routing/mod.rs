@@ -6,6 +6,7 @@ mod readiness;
 pub(crate) mod route;
 pub(crate) mod sessions;
 pub(crate) mod table;
+pub(crate) mod tensors;
 pub(crate) mod topology;
 pub(crate) mod weighted;
 

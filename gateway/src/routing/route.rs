@@ -21,6 +21,11 @@ use crate::metrics::stream::{StreamMeter, StreamMetrics};
 /// Maximum time without data from a worker that has a connection. Only limits the effect of defects.
 const MAX_WORKER_SILENCE: Duration = Duration::from_secs(24 * 3600);
 
+/// The length of the JSON that precedes binary tensors.
+pub(crate) const JSON_LENGTH: HeaderName = HeaderName::from_static("inference-header-content-length");
+/// Asks a worker for the configuration of its model instead of the metadata.
+pub(crate) const MODEL_CONFIG: HeaderName = HeaderName::from_static("mosec-model-config");
+
 /// Route of one revision: a path and the stages that process its requests.
 #[derive(Clone)]
 pub(crate) struct Route {
@@ -42,6 +47,8 @@ pub(crate) struct Route {
     pub(crate) methods: Vec<Method>,
     /// Whether a `POST` without a body gets the fixed response of MOSEC, and no worker is called.
     pub(crate) skips_empty_posts: bool,
+    /// Whether the route speaks the Open Inference Protocol.
+    pub(crate) has_tensors: bool,
     /// Whether requests need an API key.
     pub(crate) requires_key: bool,
     /// Set if the route accepts jobs.
@@ -250,7 +257,8 @@ pub(super) fn routes_of<'a>(
                 mime: HeaderValue::from_str(&last_stage.mime).ok(),
                 kind,
                 methods: methods_of(route),
-                skips_empty_posts: route.methods.is_empty(),
+                has_tensors: route.protocol.is_some(),
+                skips_empty_posts: route.methods.is_empty() && route.protocol.is_none(),
                 requires_key: requires_key(route, model, protected),
                 jobs: route.jobs,
                 strip: route.strip.trim_end_matches('/').to_owned(),
@@ -304,6 +312,9 @@ fn requires_key(route: &RouteSpec, model: Option<&String>, protected: &[&Pipelin
 
 /// Returns the methods that a route accepts, including `HEAD`.
 fn methods_of(route: &RouteSpec) -> Vec<Method> {
+    if route.protocol.is_some() {
+        return vec![Method::GET, Method::HEAD, Method::POST];
+    }
     // Parsing cannot fail, because the control plane has validated the names.
     let mut methods: Vec<Method> = route
         .accepted_methods()
@@ -317,7 +328,11 @@ fn methods_of(route: &RouteSpec) -> Vec<Method> {
 
 /// Returns the names of the request headers that the stages of a route need.
 fn required_headers(pipeline: &PipelineSpec, route: &RouteSpec) -> Vec<HeaderName> {
-    let names = pipeline.headers_of(route);
+    let of_protocol = [JSON_LENGTH, MODEL_CONFIG];
+    let mut names = pipeline.headers_of(route);
+    if route.protocol.is_some() {
+        names.extend(of_protocol.iter().map(HeaderName::as_str));
+    }
     // Parsing cannot fail, because the control plane has validated the names.
     names.into_iter().filter_map(|name| name.parse().ok()).collect()
 }

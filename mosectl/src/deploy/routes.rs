@@ -168,9 +168,12 @@ fn propose(spec: &PipelineSpec, route: &RouteSpec) -> String {
     let (name, old) = (&spec.name, route.path.as_str());
     let is_implied = old == implied_path(spec);
     let end = engine_path(spec, route).unwrap_or(if is_implied { "" } else { old });
-    let mut new = format!("/{name}{end}");
+    let (start, end) = route
+        .protocol
+        .map_or(("/", end), |_| (mosec_types::spec::TENSOR_MODELS_PATH, ""));
+    let mut new = format!("{start}{name}{end}");
     if RESERVED_PATHS.contains(&new.as_str()) || spec.routes.iter().any(|route| route.path == new) {
-        new = format!("/{name}-2{end}");
+        new = format!("{start}{name}-2{end}");
     }
     if is_implied { new } else { format!("{old}={new}") }
 }

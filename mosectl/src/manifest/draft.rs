@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mosec_types::spec::{
     DEFAULT_CAPACITY, DEFAULT_ENGINE_ROUTE, DEFAULT_MAX_REQUEST_BYTES, DEFAULT_ROUTE, DEFAULT_TIMEOUT,
-    JobSpec, MAX_SPEC_BYTES, MAX_STAGES, PythonSource, RouteSpec, conda,
+    JobSpec, MAX_SPEC_BYTES, MAX_STAGES, Protocol, PythonSource, RouteSpec, conda,
 };
 use mosec_types::{KeyPolicy, PipelineName, PipelineSpec, RolloutSpec, StageIndex};
 
@@ -58,6 +58,7 @@ struct Route {
     public: Option<bool>,
     models: Option<Vec<String>>,
     jobs: Option<JobSpec>,
+    protocol: Option<Protocol>,
     timeout: Option<Duration>,
 }
 
@@ -168,6 +169,7 @@ impl FromNode for Route {
             methods,
             public,
             models,
+            protocol: reader.optional(&fields, "protocol"),
             jobs: reader.optional(&fields, "jobs").and_then(|Jobs(jobs)| jobs),
             timeout: reader.optional(&fields, "timeout"),
         })
@@ -224,6 +226,7 @@ impl Draft {
                     public: route.public.unwrap_or_default(),
                     models: route.models.clone().unwrap_or_default(),
                     jobs: route.jobs,
+                    protocol: route.protocol,
                     timeout: route.timeout,
                     path: route
                         .path

@@ -130,6 +130,10 @@ pub(super) fn route() -> Vec<Key> {
             "HTTP methods that the route accepts. GET includes HEAD. The default is only POST. If the \
              list is set, a POST without a body also reaches the worker. Engines get all methods.",
         ),
+        Key::choice("protocol", &["open_inference"]).help(
+            "With `open_inference`, the route serves the clients of Triton and KServe over HTTP and gRPC. It \
+             needs the path `/v2/models/NAME`, and one stage with `TensorMixin`.",
+        ),
         Key::flag("public")
             .with("default", false)
             .help("Whether the route needs no API key, even if the pipeline requires keys."),

@@ -4,7 +4,7 @@ use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mosec_types::spec::{Affinity, Batching, Delivery, Sessions};
+use mosec_types::spec::{Affinity, Batching, Delivery, Protocol, Sessions};
 use mosec_types::{KeyPolicy, PipelineName, units};
 
 use super::problem::Problem;
@@ -358,6 +358,12 @@ impl FromNode for Sessions {
 }
 
 impl FromNode for Delivery {
+    fn read(reader: &mut Reader, path: &str, node: &Node) -> Option<Self> {
+        read_choice(reader, path, node, str::parse)
+    }
+}
+
+impl FromNode for Protocol {
     fn read(reader: &mut Reader, path: &str, node: &Node) -> Option<Self> {
         read_choice(reader, path, node, str::parse)
     }

@@ -129,6 +129,7 @@ class Server:
         max_wait: str | None = None,
         preload: bool | None = None,
         jobs: bool | Jobs = False,
+        protocol: str | None = None,
     ) -> Runtime:
         """Appends a stage to each route, and returns it.
 
@@ -158,6 +159,9 @@ class Server:
         `jobs`: the routes also accept jobs and bulk work, whose clients fetch the results later. Pass `True`, or
         settings such as `{"keep": "7d", "parallel": 8}`. Their stages then have a default `timeout` of an hour.
 
+        `protocol`: with "open_inference", a worker with `TensorMixin` serves the clients of Triton and KServe over HTTP
+        and gRPC. The route must be `/v2/models/NAME`.
+
         `calls`: stages that an async `forward` can call. `__init__` gets a `Handle` for each, as a keyword argument.
         `max_concurrency` is then 64 by default. A stage with `route=None` only gets such calls.
 
@@ -172,6 +176,7 @@ class Server:
         stage = Runtime(**select(Runtime, locals()))
         self._routes.append_worker(stage, paths, models, methods, public)
         self._routes.set_jobs(paths, models, jobs)
+        self._routes.set_protocol(paths, protocol)
         return stage
 
     @explain_wrong_arguments
@@ -247,6 +252,7 @@ class Server:
         models: str | Sequence[str] = (),
         jobs: bool | Jobs = False,
         timeout: float | str | None = None,
+        protocol: str | None = None,
     ) -> None:
         """Adds a route as in a manifest. Use this if routes share a stage, but differ in their settings.
 
@@ -256,6 +262,7 @@ class Server:
         """
         self._routes.append_route(path, stages, strip, methods, public, models, timeout)
         self._routes.set_jobs([path], models, jobs)
+        self._routes.set_protocol([path], protocol)
 
     def register_runtime(
         self,

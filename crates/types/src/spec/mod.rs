@@ -9,6 +9,7 @@ pub(crate) mod millis;
 mod model_files;
 mod models;
 mod optional_millis;
+mod protocol;
 pub mod requirements;
 mod resources;
 pub mod rollout;
@@ -36,6 +37,7 @@ use self::header::is_header_name;
 pub use self::jobs::MAX_PARALLEL_JOBS;
 pub use self::model_files::{MAX_FILE_PATTERNS, MAX_MODEL_REPOS, ModelFiles, ModelKind};
 pub use self::models::{MAX_MODEL_BYTES, MAX_MODELS, MODELS_PATH};
+pub use self::protocol::{Protocol, TENSOR_MODELS_PATH};
 use self::rollout::{MIN_STEP_TIMEOUT, RolloutSpec};
 pub use self::route::{DEFAULT_JOB_KEEP, JobSpec, RESERVED_PATHS, RouteIndex, RouteSpec, contains_path};
 pub use self::scaling::{DEFAULT_MAX_START_WAIT, DEFAULT_TARGET_LOAD};
@@ -319,6 +321,7 @@ impl PipelineSpec {
         }
         self.validate_calls(problems);
         self.validate_jobs(problems);
+        self.validate_protocols(problems);
         self.validate_shared_paths(problems);
         self.validate_public_models(problems);
         self.validate_include_usage(problems);

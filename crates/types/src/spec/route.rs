@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Problems, optional_millis};
+use super::{Problems, Protocol, optional_millis};
 use crate::id::StageIndex;
 
 /// Position of a route in its pipeline, counted from zero.
@@ -56,6 +56,9 @@ pub struct RouteSpec {
     /// Maximum wait for the response, and then for each part of a stream. Replaces the timeout of the pipeline.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "optional_millis")]
     pub timeout: Option<Duration>,
+    /// If set, the route also has the paths that this protocol defines below `path`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub protocol: Option<Protocol>,
 }
 
 /// Default of [`JobSpec::keep`].

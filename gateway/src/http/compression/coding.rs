@@ -9,6 +9,8 @@ use mosec_types::ErrorCode;
 pub(crate) enum ContentCoding {
     Gzip,
     Zstd,
+    /// Only for gRPC. As in MOSEC, the headers of HTTP cannot select it.
+    Deflate,
 }
 
 impl ContentCoding {
@@ -16,6 +18,7 @@ impl ContentCoding {
         match self {
             Self::Gzip => "gzip",
             Self::Zstd => "zstd",
+            Self::Deflate => "deflate",
         }
     }
 

@@ -164,6 +164,7 @@ impl<'a> Decompression<'a> {
     ) -> Result<Self, ErrorCode> {
         let source: Box<dyn Read + Send + 'a> = match coding {
             ContentCoding::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(body)),
+            ContentCoding::Deflate => Box::new(flate2::bufread::ZlibDecoder::new(body)),
             ContentCoding::Zstd => Box::new(zstd_decoder(body).map_err(|_| ErrorCode::Internal)?),
         };
         Ok(Self {
@@ -224,6 +225,7 @@ fn compress(coding: ContentCoding, data: &[u8]) -> io::Result<Vec<u8>> {
                 .read_to_end(&mut compressed)?;
             Ok(compressed)
         }
+        ContentCoding::Deflate => Err(io::ErrorKind::Unsupported.into()),
         ContentCoding::Zstd => zstd::stream::encode_all(data, zstd::DEFAULT_COMPRESSION_LEVEL),
     }
 }

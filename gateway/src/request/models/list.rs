@@ -90,7 +90,9 @@ fn describe_all(names: &[&str], format: ErrorFormat) -> Value {
             json!({"object": "list", "data": data, "has_more": false, "first_id": names.first(), "last_id": names.last()})
         }
         ErrorFormat::Cohere => json!({"object": "list", "data": data, "models": data}),
-        ErrorFormat::OpenAi | ErrorFormat::Text => json!({"object": "list", "data": data}),
+        ErrorFormat::OpenAi | ErrorFormat::Text | ErrorFormat::Tensors => {
+            json!({"object": "list", "data": data})
+        }
     }
 }
 
@@ -104,7 +106,7 @@ fn describe(name: &str, format: ErrorFormat) -> Value {
             ("lifecycle", "active"),
         ],
         ErrorFormat::Cohere => &[("name", name)],
-        ErrorFormat::OpenAi | ErrorFormat::Text => &[],
+        ErrorFormat::OpenAi | ErrorFormat::Text | ErrorFormat::Tensors => &[],
     };
     let mut model = json!({"id": name, "object": "model", "created": 0, "owned_by": "mosec"});
     for &(field, value) in added {

@@ -65,7 +65,13 @@ pub(super) async fn select(shared: &Shared, request: &mut Inbound) -> Result<Arc
             Ok(ControlFlow::Break(response)) => return Err(response.into()),
             Err(refusal) => Err(refusal),
         },
-        (None, None) => return Err(pages::serve(shared, head).await.into()),
+        (None, None) => {
+            let Some(response) = pages::tensors::respond(shared, head) else {
+                return Err(pages::serve(shared, head).await.into());
+            };
+            request.discard_body().await;
+            Ok(response)
+        }
     };
     let head = &request.head;
     // With `--cors-origins`, a preflight would not have come this far.

@@ -15,6 +15,7 @@ use percent_encoding::percent_decode_str;
 
 use super::models::{Candidates, ModelTable, engine_gets};
 use super::route::{Route, routes_of};
+use super::tensors::{Call, TensorRoutes};
 use super::weighted::{PathRoutes, WeightedRoute};
 use crate::metrics::revision::{Families, MetricsByRevision, OwnedMetrics};
 
@@ -24,6 +25,7 @@ pub(crate) struct RouteTable {
     /// An entry is empty if its routes are in `models`.
     paths: HashMap<String, PathRoutes>,
     pub(crate) models: ModelTable,
+    pub(crate) tensors: TensorRoutes,
     /// Paths of engines, which also get the requests below them. Longest first.
     engine_paths: Vec<String>,
     /// Pipelines that accept requests, starting with the oldest.
@@ -42,6 +44,7 @@ impl RouteTable {
         deployments.sort_by_key(|deployment| deployment.revision);
         let mut paths: HashMap<String, PathRoutes> = HashMap::new();
         let mut with_models = Vec::new();
+        let mut tensors = TensorRoutes::default();
         let mut protected: HashMap<_, Vec<&PipelineSpec>> = HashMap::new();
         for Deployment { spec, .. } in deployments.iter().filter(|it| it.spec.keys.is_required()) {
             protected.entry(&spec.name).or_default().push(spec);
@@ -60,6 +63,7 @@ impl RouteTable {
                     weight: deployment.weight,
                     header: header.clone(),
                 };
+                tensors.add(&weighted);
                 match weighted.route.model {
                     Some(_) => with_models.push(weighted),
                     None => paths
@@ -87,6 +91,7 @@ impl RouteTable {
         Self {
             paths,
             models,
+            tensors,
             engine_paths,
             pipelines,
             revisions,
@@ -97,6 +102,10 @@ impl RouteTable {
     /// Returns `None` if these have models.
     pub(crate) fn find(&self, path: &str) -> Option<&PathRoutes> {
         let routes = self.paths.get(path).or_else(|| {
+            if let Some(target) = self.tensors.owned(path) {
+                let routes = self.tensors.find(target.name, target.version).ok();
+                return routes.filter(|_| target.call != Call::Ready);
+            }
             let decoded = decode_path(path);
             // As in MOSEC, `/%69nference` is not `/inference`. Engines decode paths, so theirs match in any encoding.
             let exact = self.paths.get(&*decoded).filter(|_| needs_encoding(&decoded));
@@ -113,7 +122,8 @@ impl RouteTable {
 
     /// Returns the routes with models that may get a request for which [`Self::find`] has none.
     pub(crate) fn candidates(&self, path: &str) -> Option<Candidates> {
-        self.models.candidates([path, &decode_path(path)])
+        let candidates = self.models.candidates([path, &decode_path(path)]);
+        candidates.filter(|_| self.tensors.owned(path).is_none())
     }
 
     /// Same as [`Self::find`], but includes the routes of a model.

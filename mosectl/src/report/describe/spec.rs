@@ -95,13 +95,14 @@ pub(super) fn format_settings(spec: &PipelineSpec) -> String {
             limit if (is_engine || limit == spec.timeout) && route.timeout.is_none() => String::new(),
             limit => format!("  timeout {}", format_duration(limit)),
         };
+        let protocol = route.protocol.map_or("", |_| "  protocol open_inference");
         let public = if route.public { "  public" } else { "" };
         let _ = writeln!(
             text,
             "route     {}: {}{}",
             sanitize(&route.path),
             stages.join(" -> "),
-            sanitize(&(strip + &methods + &models + public + &jobs + &timeout))
+            sanitize(&(strip + &methods + &models + protocol + public + &jobs + &timeout))
         );
     }
     for stage in &spec.stages {

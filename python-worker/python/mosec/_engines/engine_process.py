@@ -29,6 +29,9 @@ _HEALTH_INTERVAL = 5.0
 # Maximum size that is read of the response to a health check.
 _MAX_HEALTH_BYTES = 64 * 1024
 _NO_RESPONSE = "did not respond"
+_ONLY_HTTP2 = "responded with HTTP/2"
+# A server of HTTP/2 begins with a frame of the type SETTINGS for stream 0.
+_HTTP2_START = re.compile(rb"\x00..\x04\x00{5}", re.DOTALL)
 # Number of consecutive failed health checks after which the engine is restarted.
 _MAX_ERRORS = 3
 # Time in which the main process of the engine can stop the others. The node agent kills this process after 5 s.
@@ -119,6 +122,8 @@ class _Address:
         try:
             client.sock = self._connect(timeout)
             client.request("GET", urllib.parse.quote(path, safe=string.punctuation), headers={"connection": "close"})
+            if _HTTP2_START.match(client.sock.recv(9, socket.MSG_PEEK)):
+                return _ONLY_HTTP2
             with client.getresponse() as response:
                 response.read(_MAX_HEALTH_BYTES)
                 return None if response.status in healthy else f"responded with status {response.status}"
@@ -186,6 +191,11 @@ def _wait_until_ready(
             problem = address.check(health, min(left, timeout), healthy)
         if problem is None:
             return None
+        if problem == _ONLY_HTTP2:
+            return (
+                "the engine speaks only gRPC or HTTP/2, but engines need HTTP/1.1: pass {port} or {socket} to its "
+                "option for HTTP, or serve the model with TensorMixin, which accepts gRPC"
+            )
         time.sleep(_START_INTERVAL)
     return f"the engine was not ready within {start_timeout:g}s: {health} {problem}"
 

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use mosec_types::feature::Feature;
 use mosec_types::spec::{
-    Batching, Delivery, EngineRules, EngineSpec, JobSpec, ModelFiles, PythonSource, SecretUse, Spread,
+    Batching, Delivery, EngineRules, EngineSpec, JobSpec, ModelFiles, Protocol, PythonSource, SecretUse,
+    Spread,
 };
 use mosec_types::units::to_millis;
 use mosec_types::{KeyPolicy, PipelineSpec, RouteSpec, StageSpec};
@@ -439,6 +440,7 @@ impl From<&RouteSpec> for proto::RouteSpec {
             strip: route.strip.clone(),
             methods: route.methods.clone(),
             public: route.public,
+            open_inference: route.protocol == Some(Protocol::OpenInference),
             timeout_ms: route.timeout.map(to_millis),
             models: route.models.clone(),
             jobs: route.jobs.map(|jobs| proto::JobSpec {
@@ -468,6 +470,7 @@ impl TryFrom<proto::RouteSpec> for RouteSpec {
             strip: message.strip,
             methods: message.methods,
             public: message.public,
+            protocol: message.open_inference.then_some(Protocol::OpenInference),
             timeout: message.timeout_ms.map(Duration::from_millis),
             models: message.models,
             jobs: message.jobs.map(|jobs| JobSpec {

@@ -1,0 +1,125 @@
+//! Routes that speak the Open Inference Protocol (ADR 92).
+
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use super::{PipelineSpec, Problems};
+use crate::units::parse_choice;
+
+/// Precedes the name of a model in the path of its route.
+pub const TENSOR_MODELS_PATH: &str = "/v2/models/";
+
+/// A standard that defines the paths and errors of a route.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Protocol {
+    OpenInference,
+}
+
+impl FromStr for Protocol {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        parse_choice(text, &[("open_inference", Self::OpenInference)])
+    }
+}
+
+impl PipelineSpec {
+    pub(super) fn validate_protocols(&self, problems: &mut Problems) {
+        for (index, route) in self
+            .routes
+            .iter()
+            .enumerate()
+            .filter(|(_, it)| it.protocol.is_some())
+        {
+            let mut check = |is_valid, key, problem: &str| {
+                problems.check(is_valid, &format!("routes[{index}].{key}"), || {
+                    format!("the protocol open_inference {problem}")
+                });
+            };
+            let (path, count) = (&route.path, route.stages.len());
+            let name = path.strip_prefix(TENSOR_MODELS_PATH).unwrap_or_default();
+            let is_name = name
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+            let problem = format!(
+                "needs the path /v2/models/NAME, with letters, digits, '-', '_' and '.' in the name, found {path:?}"
+            );
+            check(is_name && !matches!(name, "" | "." | ".."), "path", &problem);
+            check(
+                count <= 1,
+                "stages",
+                &format!("needs one stage, found {count}: list only one"),
+            );
+            let stage = route.first().and_then(|index| self.stage(index));
+            let is_plain = stage.is_none_or(|stage| {
+                stage.engine.is_none() && !stage.streaming && !stage.is_websocket_worker()
+            });
+            check(
+                is_plain,
+                "protocol",
+                "needs a worker with TensorMixin: remove it for an engine or a stream",
+            );
+            check(
+                route.methods.is_empty(),
+                "methods",
+                "defines the methods: remove `methods`",
+            );
+            check(
+                route.models.is_empty(),
+                "models",
+                "has the model in the path: remove `models`",
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::feature::Feature;
+    use crate::spec::PythonSource;
+    use crate::{StageIndex, StageSpec};
+
+    #[test]
+    fn a_route_with_the_protocol_has_a_name_and_one_worker() {
+        let source = PythonSource {
+            dir: "/srv".into(),
+            ..PythonSource::default()
+        };
+        let mut valid = PipelineSpec::new("p".parse().unwrap(), source, vec![StageSpec::new("a", "m", "A")]);
+        valid.routes[0].path = "/v2/models/Res-net_1.5".into();
+        valid.routes[0].protocol = Some(Protocol::OpenInference);
+        assert_eq!(valid.validate(), Ok(()));
+        assert_eq!(Feature::needed_by(&valid), [Feature::OpenInference].into());
+        let key = |change: &dyn Fn(&mut PipelineSpec)| {
+            let mut spec = valid.clone();
+            change(&mut spec);
+            spec.validate().unwrap_err().path
+        };
+        for path in [
+            "/inference",
+            "/v2/models/",
+            "/v2/models/..",
+            "/v2/models/a/infer",
+            "/v2/models/a b",
+        ] {
+            assert_eq!(key(&|it| it.routes[0].path = path.into()), "routes[0].path");
+        }
+        assert_eq!(
+            key(&|it| it.routes[0].methods.push("GET".into())),
+            "routes[0].methods"
+        );
+        assert_eq!(
+            key(&|it| it.routes[0].models.push("a".into())),
+            "routes[0].models"
+        );
+        assert_eq!(key(&|it| it.stages[0].streaming = true), "routes[0].protocol");
+        let add_stage = |it: &mut PipelineSpec| {
+            it.stages.push(StageSpec::new("b", "m", "B"));
+            it.routes[0].stages.push(StageIndex(1));
+        };
+        assert_eq!(key(&add_stage), "routes[0].stages");
+    }
+}

@@ -1,0 +1,246 @@
+//! Runs the calls of the Open Inference Protocol. Those for a worker become requests of HTTP, and take their steps.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH};
+use hyper::{HeaderMap, Method};
+use mosec_types::ErrorCode;
+use mosec_types::spec::TENSOR_MODELS_PATH;
+use prost::Message;
+use serde::de::DeserializeOwned;
+use tokio::time::Instant;
+
+use super::messages::{ConfigResponse, Model, ModelMetadata, ServerMetadata};
+use super::translate::{self, BinaryForm, MAX_OUTLINE_BYTES};
+use super::wire::{self, Refusal};
+use crate::access_log;
+use crate::http::errors::ErrorFormat;
+use crate::http::request_body::RequestBody;
+use crate::http::response::HttpResponse;
+use crate::limits::body_memory::MemoryPermit;
+use crate::pages::tensors::{EXTENSIONS, SERVER_NAME, are_ready};
+use crate::request::inbound::Inbound;
+use crate::request::{self, Admitted, key_rejection};
+use crate::routing::route::JSON_LENGTH;
+use crate::shared::Shared;
+
+/// Copying this much takes about 0.5 ms. More work runs on another thread.
+const MAX_INLINE_BYTES: usize = 2 << 20;
+/// A byte of typed contents takes about as long as this many bytes of a copy.
+const TYPED_COST: usize = 32;
+/// The deadline of a client cancels its request this long before it would expire, and count against the revision.
+const DEADLINE_MARGIN: Duration = Duration::from_millis(10);
+const OTHER_METHOD: &str = "the method is not supported: use ModelInfer, ModelMetadata, ModelConfig, ModelReady, ServerMetadata, ServerReady or ServerLive";
+
+pub(super) struct Call<'a> {
+    pub(super) shared: &'a Arc<Shared>,
+    pub(super) request: &'a mut Inbound,
+    pub(super) deadline: Option<Instant>,
+}
+
+impl Call<'_> {
+    pub(super) async fn serve(&mut self, method: &str) -> Result<HttpResponse, Refusal> {
+        match method {
+            "ModelInfer" => self.infer().await,
+            "ModelMetadata" => self.describe::<ModelMetadata>("").await,
+            "ModelConfig" => self.describe::<ConfigResponse>("/config").await,
+            "ModelReady" | "ServerReady" | "ServerLive" | "ServerMetadata" => self.probe(method).await,
+            _ => Err(Refusal::new(ErrorCode::MethodNotAllowed, OTHER_METHOD)),
+        }
+    }
+
+    async fn probe(&mut self, method: &str) -> Result<HttpResponse, Refusal> {
+        let Model { name, version } = self.read_model().await?;
+        access_log::record(|line| line.is_omitted = true);
+        let table = self.shared.router.routes.load();
+        let is_healthy = match method {
+            "ServerLive" => true,
+            "ServerReady" => are_ready(self.shared, table.tensors.by_name.values()),
+            "ModelReady" => table
+                .tensors
+                .find(&name, &version)
+                .is_ok_and(|it| are_ready(self.shared, [it])),
+            _ => {
+                let metadata = ServerMetadata {
+                    name: SERVER_NAME.into(),
+                    version: env!("CARGO_PKG_VERSION").into(),
+                    extensions: EXTENSIONS.map(String::from).into(),
+                };
+                return wire::respond(&metadata, HeaderMap::new());
+            }
+        };
+        // A `bool` is encoded as a message with the field 1.
+        wire::respond(&is_healthy, HeaderMap::new())
+    }
+
+    async fn describe<M: Message + DeserializeOwned>(&mut self, end: &str) -> Result<HttpResponse, Refusal> {
+        let Model { name, version } = self.read_model().await?;
+        let admitted = self.admit(Method::GET, &name, &version, end).await?;
+        let (headers, body) = self.run(admitted).await?;
+        wire::respond(
+            &serde_json::from_slice::<M>(&body).map_err(|_| invalid_result())?,
+            headers,
+        )
+    }
+
+    async fn infer(&mut self) -> Result<HttpResponse, Refusal> {
+        let (shared, limit) = (self.shared, self.limit_for_client()?);
+        let message = wire::read(shared, self.request, limit).await?;
+        let size = message.len();
+        let mut message = translate::decode(message)?;
+        let admitted = self
+            .admit(
+                Method::POST,
+                &message.model_name,
+                &message.model_version,
+                "/infer",
+            )
+            .await?;
+        let id = std::mem::take(&mut message.id);
+        let typed: usize = message
+            .inputs
+            .iter()
+            .flat_map(|it| &it.contents)
+            .map(Bytes::len)
+            .sum();
+        let form = compute(typed * TYPED_COST, move || Ok(BinaryForm::new(message)?)).await?;
+        let mut permit = MemoryPermit::default();
+        let reserved = match form.size as u64 <= admitted.route.pipeline.max_request_bytes {
+            true => shared.body_memory.grow(&mut permit, form.size).await,
+            false => Err(ErrorCode::BodyTooLarge),
+        };
+        if let Err(code) = reserved {
+            let reply = request::reject(
+                shared,
+                &admitted.route,
+                admitted.id,
+                &self.request.head,
+                code.into(),
+            );
+            return Err(Refusal(Box::new(reply.response)));
+        }
+        let write = move || Ok((form.write()?, permit));
+        let ((body, json_bytes), permit) = compute(size + typed * TYPED_COST, write).await?;
+        self.request.head.headers.insert(JSON_LENGTH, json_bytes.into());
+        self.request.body = RequestBody::Read(permit.attach_to(body));
+
+        let (mut headers, body) = self.run(admitted).await?;
+        let json_bytes = headers
+            .remove(JSON_LENGTH)
+            .and_then(|it| it.to_str().ok()?.parse().ok());
+        let size = body.len();
+        let result = json_bytes
+            .and_then(|bytes| translate::to_response(body, bytes, id))
+            .ok_or_else(invalid_result)?;
+        compute(size, move || wire::respond(&result, headers)).await
+    }
+
+    /// Returns the limit for a message whose model is not known yet, unless the client may use no model.
+    fn limit_for_client(&self) -> Result<u64, Refusal> {
+        let table = self.shared.router.routes.load();
+        if !table.tensors.has_open_route
+            && let Err(rejection) = self.shared.keys.identify(&self.request.head.headers)
+        {
+            access_log::record(|line| line.error = Some(rejection.name()));
+            return Err(Refusal(Box::new(key_rejection::to_response(
+                rejection,
+                ErrorFormat::Tensors,
+            ))));
+        }
+        Ok(table.tensors.max_request_bytes)
+    }
+
+    async fn read_model(&mut self) -> Result<Model, Refusal> {
+        let message = wire::read(self.shared, self.request, MAX_OUTLINE_BYTES as u64).await?;
+        Model::decode(message).map_err(|error| error.to_string().into())
+    }
+
+    /// Changes the head to that of the same call over HTTP, and admits the request.
+    async fn admit(
+        &mut self,
+        method: Method,
+        name: &str,
+        version: &str,
+        end: &str,
+    ) -> Result<Admitted, Refusal> {
+        let found = self
+            .shared
+            .router
+            .routes
+            .load()
+            .tensors
+            .find(name, version)
+            .map(|_| ());
+        found.map_err(|text| Refusal::new(ErrorCode::UnknownRoute, text))?;
+        let head = &mut self.request.head;
+        head.uri = [TENSOR_MODELS_PATH, name, end]
+            .concat()
+            .try_into()
+            .or(Err(ErrorCode::Internal))?;
+        head.method = method;
+        head.headers.remove(CONTENT_LENGTH);
+        head.headers.remove(CONTENT_ENCODING);
+        request::admit(self.shared, self.request)
+            .await
+            .map_err(|reply| Refusal(Box::new(reply.response)))
+    }
+
+    /// Returns the headers and the body of the worker's result.
+    async fn run(&mut self, mut admitted: Admitted) -> Result<(HeaderMap, Bytes), Refusal> {
+        let remaining = self
+            .deadline
+            .map(|end| end.saturating_duration_since(Instant::now()) + DEADLINE_MARGIN);
+        if let Some(remaining) = remaining.filter(|&time| time < admitted.route.timeout) {
+            // With this copy of the route, queues and workers get the deadline.
+            Arc::make_mut(&mut admitted.route).timeout = remaining;
+        }
+        let response = request::run(self.shared, admitted, self.request).await.response;
+        self.request.body = RequestBody::default();
+        if !response.status().is_success() {
+            return Err(Refusal(Box::new(response)));
+        }
+        let (head, mut body) = response.into_parts();
+        if let Some(bytes) = body.full_bytes() {
+            return Ok((head.headers, bytes.clone()));
+        }
+        let (mut bytes, mut permit) = (Vec::new(), MemoryPermit::default());
+        while let Some(frame) = body.frame().await {
+            let data = frame.or(Err(ErrorCode::Worker))?.into_data().unwrap_or_default();
+            if bytes.len() + data.len() > mosec_dispatch::large::MAX_BYTES {
+                return Err(Refusal::new(
+                    ErrorCode::Worker,
+                    "the result exceeds 1 GiB: use HTTP",
+                ));
+            }
+            self.shared
+                .result_memory
+                .grow(&mut permit, bytes.len() + data.len())
+                .await?;
+            bytes.extend_from_slice(&data);
+        }
+        Ok((head.headers, permit.attach_to(bytes.into())))
+    }
+}
+
+fn invalid_result() -> Refusal {
+    Refusal::new(
+        ErrorCode::Worker,
+        "the result does not follow the Open Inference Protocol: add TensorMixin to the worker",
+    )
+}
+
+/// Runs work that takes as long as a copy of `bytes`.
+async fn compute<T: Send + 'static>(
+    bytes: usize,
+    work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
+) -> Result<T, Refusal> {
+    if bytes <= MAX_INLINE_BYTES {
+        return work();
+    }
+    tokio::task::spawn_blocking(work)
+        .await
+        .or(Err(ErrorCode::Internal))?
+}

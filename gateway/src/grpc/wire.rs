@@ -1,0 +1,162 @@
+//! The form of gRPC in HTTP/2: the prefix of a message, its compression, the timeout and the status.
+
+use std::time::Duration;
+
+use bytes::{BufMut as _, Bytes};
+use futures_util::{StreamExt as _, stream};
+use http_body_util::{BodyStream, StreamBody};
+use hyper::body::Frame;
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderName, HeaderValue};
+use hyper::{HeaderMap, StatusCode};
+use mosec_types::ErrorCode;
+use mosec_types::text::first_bytes;
+use prost::Message;
+use tonic::{Code, Status};
+
+use crate::access_log;
+use crate::http::compression::ContentCoding;
+use crate::http::errors::{self, X_SHOULD_RETRY};
+use crate::http::hint;
+use crate::http::response::{self, HttpResponse};
+use crate::http::response_body::ResponseBody;
+use crate::limits::body_memory::MemoryPermit;
+use crate::request::inbound::Inbound;
+use crate::request::receive::read_early;
+use crate::shared::Shared;
+
+pub(super) const MIME: &str = "application/grpc";
+pub(super) const STATUS: HeaderName = HeaderName::from_static("grpc-status");
+/// A flag for compression, and the length of the message.
+const PREFIX_BYTES: usize = 5;
+/// Clients accept 8 KiB of metadata, and the encoding can triple a text.
+const MAX_TEXT_BYTES: usize = 2048;
+
+/// The error of a call, as a client of HTTP would get it.
+pub(super) struct Refusal(pub(super) Box<HttpResponse>);
+
+impl Refusal {
+    pub(super) fn new(code: ErrorCode, text: impl Into<Bytes>) -> Self {
+        access_log::record(|line| line.error = Some(code.name()));
+        Self(Box::new(errors::text_response(code, Some(text.into()))))
+    }
+}
+
+impl From<ErrorCode> for Refusal {
+    fn from(code: ErrorCode) -> Self {
+        Self::new(code, code.text())
+    }
+}
+
+impl From<String> for Refusal {
+    fn from(text: String) -> Self {
+        Self::new(ErrorCode::BadRequest, text)
+    }
+}
+
+/// Returns the value of `grpc-timeout`, such as `250m`.
+pub(super) fn timeout(headers: &HeaderMap) -> Option<Duration> {
+    let text = headers.get("grpc-timeout")?.to_str().ok()?;
+    let (number, unit) = text.split_at(text.len().checked_sub(1)?);
+    let nanos = [
+        1,
+        1_000,
+        1_000_000,
+        1_000_000_000,
+        60_000_000_000,
+        3_600_000_000_000,
+    ]["numSMH".find(unit)?];
+    Some(Duration::from_nanos(
+        number.parse::<u64>().ok()?.saturating_mul(nanos),
+    ))
+}
+
+/// Reads the only message of a call, within the limits for all bodies.
+pub(super) async fn read(shared: &Shared, request: &mut Inbound, max_bytes: u64) -> Result<Bytes, Refusal> {
+    let explain = |code: ErrorCode| match code {
+        ErrorCode::BodyTooLarge => {
+            Refusal::new(code, format!("{}: {}", code.text(), hint::of_size(max_bytes)))
+        }
+        _ => code.into(),
+    };
+    let limit = usize::try_from(max_bytes).unwrap_or(usize::MAX);
+    let body = read_early(shared, request, limit.saturating_add(PREFIX_BYTES))
+        .await
+        .map_err(explain)?;
+    request.body = Default::default();
+    let is_compressed = match body.split_first_chunk::<PREFIX_BYTES>() {
+        Some((&[flag @ (0 | 1), a, b, c, d], rest))
+            if u32::from_be_bytes([a, b, c, d]) as usize == rest.len() =>
+        {
+            flag == 1
+        }
+        _ => return Err("expected exactly one gRPC message".to_owned().into()),
+    };
+    let message = body.slice(PREFIX_BYTES..);
+    if !is_compressed {
+        return Ok(message);
+    }
+    let coding = request
+        .head
+        .headers
+        .get("grpc-encoding")
+        .map(HeaderValue::as_bytes);
+    let (compressor, coding) = match (&shared.compressor, coding) {
+        (Some(compressor), Some(b"gzip")) => (compressor, ContentCoding::Gzip),
+        (Some(compressor), Some(b"deflate")) => (compressor, ContentCoding::Deflate),
+        _ => {
+            return Err(Refusal::new(
+                ErrorCode::UnsupportedCoding,
+                hint::COMPRESSED_TENSORS,
+            ));
+        }
+    };
+    let mut permit = MemoryPermit::default();
+    let plain = compressor
+        .decompress_request(coding, message, limit, &shared.body_memory, &mut permit)
+        .await;
+    Ok(permit.attach_to(plain.map_err(explain)?))
+}
+
+/// Creates the response of a call that has succeeded. The headers become its metadata.
+pub(super) fn respond(message: &impl Message, mut headers: HeaderMap) -> Result<HttpResponse, Refusal> {
+    let length = message.encoded_len();
+    let mut body = Vec::with_capacity(PREFIX_BYTES + length);
+    body.put_u8(0);
+    body.put_u32(u32::try_from(length).or(Err(ErrorCode::Worker))?);
+    message.encode(&mut body).or(Err(ErrorCode::Internal))?;
+    let trailers = Frame::trailers(HeaderMap::from_iter([(STATUS, HeaderValue::from_static("0"))]));
+    let frames = BodyStream::new(ResponseBody::from(Bytes::from(body))).chain(stream::iter([Ok(trailers)]));
+    let mut response = HttpResponse::new(ResponseBody::File(Box::pin(StreamBody::new(frames))));
+    headers.remove(CONTENT_LENGTH);
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(MIME));
+    *response.headers_mut() = headers;
+    Ok(response)
+}
+
+/// Converts the response for an error. The access log keeps its status.
+pub(crate) fn to_status(response: HttpResponse) -> HttpResponse {
+    let (mut head, body) = response.into_parts();
+    let status = std::mem::replace(&mut head.status, StatusCode::OK).as_u16();
+    access_log::record(|line| line.counted_status = line.counted_status.or(Some(status)));
+    let code = match status {
+        401 => Code::Unauthenticated,
+        403 => Code::PermissionDenied,
+        404 => Code::NotFound,
+        408 | 504 => Code::DeadlineExceeded,
+        413 | 429 | 507 => Code::ResourceExhausted,
+        405 | 415 | 501 => Code::Unimplemented,
+        400..500 => Code::InvalidArgument,
+        // Clients repeat a call after `UNAVAILABLE`.
+        503 if head.headers.contains_key(X_SHOULD_RETRY) => Code::Aborted,
+        502 | 503 => Code::Unavailable,
+        _ => Code::Internal,
+    };
+    let text = errors::tensor_error_text(body.full_bytes().map_or(&[][..], |text| text));
+    head.headers.remove(CONTENT_LENGTH);
+    // This cannot fail, because it encodes the text.
+    let _ = Status::new(code, first_bytes(&text, MAX_TEXT_BYTES)).add_header(&mut head.headers);
+    response::with_content_type(
+        HttpResponse::from_parts(head, Bytes::new().into()),
+        HeaderValue::from_static(MIME),
+    )
+}
