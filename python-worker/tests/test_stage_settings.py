@@ -102,6 +102,7 @@ SHARED |= {"node_selector": {"a": "b"}, "spread": {"by": "a"}, "anti_affinity": 
 SHARED |= {"max_requests": 1, "max_memory": 1}
 OF_WORKERS = {"worker": Parts, "max_batch_size": 2, "max_wait_time": 7, "batching": "adaptive", "max_wait": "0s"}
 OF_WORKERS |= {"calls": {"size": Runtime(Surroundings)}, "start_timeout": "1h", "args": {"model": 2}, "preload": True}
+OF_WORKERS |= {"affinity": "header:x-tenant"}
 OF_ENGINES = {"command": "b {port}", "strip": "/v1", "health": "/b", "start_timeout": 7, "affinity": "prompt"}
 OF_ENGINES |= {"delivery": "retry", "strict_health": True, "trust_forwarded": True, "redirect_root": False}
 OF_ENGINES |= {"include_usage": True, "sticky_responses": True, "sessions": "cookie"}

@@ -16,7 +16,7 @@ ADDITIONAL_PARAMETERS = ["batching='window'", "max_requests=0", "max_memory=0", 
 KEYWORD_PARAMETERS = ["name=None", "args=None", "calls=None", "gpus=0", "gpu_memory=0", "cpus=0", "memory=0"]
 KEYWORD_PARAMETERS += ["start_timeout=None", "model_files=None", "replicas=None", "max_replicas=None"]
 KEYWORD_PARAMETERS += ["target_load=None", "node_selector=None", "spread=None", "anti_affinity=None", "attempts=None"]
-KEYWORD_PARAMETERS += ["delivery=None", "max_wait=None", "preload=None"]
+KEYWORD_PARAMETERS += ["delivery=None", "max_wait=None", "preload=None", "affinity=None"]
 
 
 @case(

@@ -66,6 +66,7 @@ pub const THIRD: Format = Format(3);
 pub const FOURTH: Format = Format(4);
 /// The fifth format, which is not released yet. It adds `conda`, the `timeout` of routes, attributes in lists of files, and
 /// `jobs_of` of keys. Engines get `sessions` and the route `/`.
+/// Workers get `affinity`.
 pub const FIFTH: Format = Format(5);
 
 impl Default for Format {
@@ -167,6 +168,7 @@ pub fn feature_format(feature: Feature) -> Format {
         Feature::RepoTypes | Feature::Preload | Feature::Jobs => FOURTH,
         Feature::OpenInference => FIFTH,
         Feature::Conda | Feature::Sessions | Feature::RootRoute | Feature::WebSockets => FIFTH,
+        Feature::WorkerAffinity => FIFTH,
         Feature::LargePayloads => FIFTH,
         Feature::RouteTimeout | Feature::FileAttributes | Feature::KeySuccessors => FIFTH,
     }
@@ -250,6 +252,7 @@ fn stage_format(stage: &StageSpec) -> Format {
         target_load,
         calls,
         preload,
+        affinity,
     } = stage;
     let has_rules = engine.as_ref().is_some_and(|engine| !engine.rules.are_off());
     let formats = [
@@ -269,6 +272,7 @@ fn stage_format(stage: &StageSpec) -> Format {
             feature_format(Feature::MaxReplicas),
         ),
         format_if(!calls.is_empty(), feature_format(Feature::Calls)),
+        format_if(affinity.is_some(), feature_format(Feature::WorkerAffinity)),
         format_if(*preload, feature_format(Feature::Preload)),
         format_if(args.is_some(), feature_format(Feature::Args)),
         format_if(start_timeout.is_some(), feature_format(Feature::StartTimeout)),

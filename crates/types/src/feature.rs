@@ -75,6 +75,8 @@ pub enum Feature {
     WebSockets,
     /// [`RouteSpec::protocol`](crate::RouteSpec::protocol).
     OpenInference,
+    /// [`StageSpec::affinity`](crate::StageSpec::affinity).
+    WorkerAffinity,
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.
@@ -87,7 +89,7 @@ impl Feature {
     /// The last feature of 0.2.0. That release must run pipelines with its features, so they are not listed as required.
     const LAST_UNLISTED: Self = Self::ModelFiles;
 
-    const ALL: [Self; 31] = [
+    const ALL: [Self; 32] = [
         Self::Args,
         Self::MaxBatchCost,
         Self::SplitRequest,
@@ -119,6 +121,7 @@ impl Feature {
         Self::LargePayloads,
         Self::WebSockets,
         Self::OpenInference,
+        Self::WorkerAffinity,
     ];
 
     /// Returns the name in messages between processes, which never changes.
@@ -147,6 +150,7 @@ impl Feature {
             Self::Conda => "conda",
             Self::WebSockets => "WebSocketWorker",
             Self::Preload => "preload",
+            Self::WorkerAffinity => "affinity of workers",
             Self::Jobs => "jobs",
             Self::OpenInference => "open_inference",
             Self::LargePayloads => "max_request_size above 64MiB",
@@ -204,6 +208,7 @@ impl Feature {
             Self::RootRoute => spec.routes.iter().any(|route| route.path == "/"),
             Self::Calls => spec.calls().next().is_some(),
             Self::Preload => spec.stages.iter().any(|stage| stage.preload),
+            Self::WorkerAffinity => spec.stages.iter().any(|stage| stage.affinity.is_some()),
             Self::Jobs => spec.has_jobs(),
             Self::OpenInference => spec.routes.iter().any(|route| route.protocol.is_some()),
             Self::LargePayloads => spec.has_large_payloads(),

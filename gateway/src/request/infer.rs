@@ -12,6 +12,7 @@ use super::count::CountGuard;
 use super::enqueue::{PendingResponse, ReceivedRequest, enqueue};
 use super::inbound::Inbound;
 use super::receive::receive_body;
+use super::session_id::affinity_key;
 use super::stream;
 use crate::http::errors::RequestError;
 use crate::http::reply::Reply;
@@ -62,6 +63,7 @@ async fn infer(
     let mut received = ReceivedRequest::new(id, request, body);
     let headers = &mut request.head.headers;
     loop {
+        received.affinity = affinity_key(route, headers);
         let pending = match enqueue(&shared.router, route, headers, &received)? {
             PendingResponse::Outcome(pending) => pending,
             PendingResponse::Events(events) => {

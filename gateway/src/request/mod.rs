@@ -22,7 +22,7 @@ mod models;
 pub(crate) mod receive;
 mod response_id;
 pub(crate) mod route_settings;
-mod session_id;
+pub(crate) mod session_id;
 mod stream;
 mod tensors;
 

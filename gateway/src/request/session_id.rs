@@ -7,7 +7,8 @@ use hyper::header::{COOKIE, HeaderValue};
 use hyper::http::request::Parts;
 use memchr::memmem;
 use mosec_dispatch::pin::{self, Owner};
-use mosec_types::spec::Sessions;
+use mosec_dispatch::{AffinityKey, affinity};
+use mosec_types::spec::{Affinity, Sessions};
 
 use super::response_id::SEPARATOR;
 use crate::http::edited_body::Editor;
@@ -40,7 +41,18 @@ pub(super) fn cookie_name(route: &Route) -> String {
     )
 }
 
-pub(super) fn find_cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {
+/// Returns the affinity key of a request, unless it is in the body.
+#[inline]
+pub(super) fn affinity_key(route: &Route, headers: &HeaderMap) -> Option<AffinityKey> {
+    Some(affinity::key_of(match route.affinity()? {
+        Affinity::Header(name) => headers.get(name)?.as_bytes(),
+        Affinity::Cookie(name) => find_cookie(headers, name)?,
+        Affinity::Model => route.model.as_ref()?.as_bytes(),
+        Affinity::Prompt => return None,
+    }))
+}
+
+pub(crate) fn find_cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {
     let values = headers.get_all(COOKIE).into_iter();
     values
         .flat_map(|value| value.as_bytes().split(|&byte| byte == b';'))

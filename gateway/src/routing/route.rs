@@ -190,7 +190,12 @@ impl Route {
     }
 
     pub(crate) fn affinity(&self) -> Option<&Affinity> {
-        self.engine()?.affinity.as_ref()
+        let stage = self.pipeline.stage(self.first_stage.stage)?;
+        stage
+            .engine
+            .as_ref()
+            .map_or(&stage.affinity, |engine| &engine.affinity)
+            .as_ref()
     }
 
     pub(crate) fn sessions(&self) -> Option<&Sessions> {

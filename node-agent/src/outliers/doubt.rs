@@ -33,8 +33,8 @@ pub(super) struct Doubt {
     /// The results of the other replicas at the start of the doubt.
     start: Tally,
     trials: u32,
-    /// Trials that are no evidence, because they had the same affinity key as the failure before.
-    repeated: u32,
+    /// Trials that are no evidence, because they had the affinity key of an earlier failure.
+    pub(super) repeated: u32,
     affinity: Option<AffinityKey>,
     rest: Duration,
     last_failure: Instant,

@@ -6,6 +6,7 @@
 
 mod detour;
 mod doubt;
+mod failing_keys;
 mod pace;
 #[cfg(test)]
 mod tests;
@@ -21,6 +22,7 @@ use tokio::time::Instant;
 
 use self::detour::Detour;
 use self::doubt::Doubt;
+use self::failing_keys::FailingKeys;
 use self::pace::Pace;
 
 /// A replica is in doubt if bad inputs would cause its failures in a row with less than this probability.
@@ -102,6 +104,8 @@ pub(crate) struct Outliers {
     peers: Option<(Instant, Peers)>,
     /// Whether each replica had full access and no doubt at the last review.
     is_calm: bool,
+    /// Only for workers with `affinity`.
+    failing_keys: Option<FailingKeys>,
 }
 
 #[derive(Default)]
@@ -109,6 +113,7 @@ struct Record {
     /// The number of batches that it can run at the same time. Zero if it is not ready.
     places: u32,
     failures_in_a_row: u32,
+    last_success: Option<Instant>,
     /// Its failures while it was in doubt. They enter the tally if a success shows that inputs have caused them.
     withheld: u32,
     doubt: Option<Doubt>,
@@ -145,6 +150,14 @@ pub(crate) struct Standing {
 }
 
 impl Outliers {
+    /// `has_homes`: whether the replicas are workers with `affinity`.
+    pub(crate) fn new(has_homes: bool) -> Self {
+        Self {
+            failing_keys: has_homes.then(FailingKeys::default),
+            ..Self::default()
+        }
+    }
+
     /// Records the end of a batch. Returns whether a review is needed. Otherwise, one each second is enough.
     pub(crate) fn record(&mut self, replica: ReplicaId, attempt: Attempt, now: Instant) -> bool {
         match attempt.verdict {
@@ -164,6 +177,12 @@ impl Outliers {
         let Some(record) = self.replicas.get_mut(&replica) else {
             return;
         };
+        if let Some(keys) = &mut self.failing_keys {
+            record.last_success = Some(now);
+            if let Some(key) = attempt.affinity {
+                keys.record_success(key);
+            }
+        }
         let was_ejected = record.ejection().is_some();
         let (failures, withheld) = (take(&mut record.failures_in_a_row), take(&mut record.withheld));
         let results = Tally {
@@ -186,6 +205,18 @@ impl Outliers {
     }
 
     fn record_failure(&mut self, replica: ReplicaId, mut attempt: Attempt, fault: Fault, now: Instant) {
+        if let Some(keys) = &mut self.failing_keys
+            && let Some(key) = attempt.affinity.take()
+            && let Some(record) = self.replicas.get_mut(&replica)
+        {
+            let key = keys.record_failure(key, now);
+            if key.is_to_blame(record.last_success, now) {
+                return;
+            }
+            if let Some(doubt) = record.doubt.as_mut().filter(|_| attempt.access == Access::Trial) {
+                doubt.repeated += u32::from(std::mem::replace(&mut key.was_tried, true));
+            }
+        }
         // The successes of other nodes arrive late, and all replicas may fail by now.
         let usual = if self.has_alternative() { self.usual } else { 1.0 };
         // A trial ignores affinity within the node, but not between nodes.

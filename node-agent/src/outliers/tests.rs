@@ -263,6 +263,29 @@ fn a_slow_replica_works_only_if_the_others_are_not_enough() {
 
 const PAIR: [(ReplicaId, u32); 2] = [(ReplicaId(0), 1), (ReplicaId(1), 1)];
 
+#[test]
+fn failed_trials_eject_a_worker_only_if_their_keys_differ_or_work_elsewhere() {
+    // The second replica succeeds with `good`, and the first fails with `keys` keys from 0.
+    for (keys, good, expected) in [(1, 99, 0), (3, 99, 0), (20, 99, 1), (1, 0, 1)] {
+        let (mut outliers, mut now) = (Outliers::new(true), Instant::now());
+        let attempt = |verdict, access, key: u32| Attempt {
+            verdict,
+            access,
+            time: Duration::ZERO,
+            affinity: Some(mosec_dispatch::affinity::key_of(&key.to_le_bytes())),
+        };
+        for number in 0..1000 {
+            now += Duration::from_millis(10);
+            let access = outliers.review(&PAIR, now)[0].access;
+            if access <= Access::Full {
+                outliers.record(PAIR[0].0, attempt(FAILURE, access, number % keys), now);
+            }
+            outliers.record(PAIR[1].0, attempt(Verdict::Success, Access::Full, good), now);
+        }
+        assert_eq!(outliers.ejected(), expected, "{keys} keys, and {good}");
+    }
+}
+
 /// Lets one of two replicas fail three times, and returns which of them then divert a repeat.
 fn fail_thrice(outliers: &mut Outliers, id: usize, verdict: Verdict, now: Instant) -> [bool; 2] {
     let attempt = Attempt {

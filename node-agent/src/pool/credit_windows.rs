@@ -66,6 +66,8 @@ struct StageWindow {
     /// Whether each credit is for a connection instead of a batch.
     has_connections: bool,
     has_jobs: bool,
+    /// Whether the stage has workers with `affinity`.
+    has_homes: bool,
     /// Whether a route has this stage and another. Narrow windows would stall the stages that wait for each other.
     is_in_chain: bool,
     is_backed_up: bool,
@@ -112,6 +114,9 @@ impl Windows {
             has_connections: spec
                 .stage(key.stage)
                 .is_some_and(|stage| stage.max_concurrency.is_some()),
+            has_homes: spec
+                .stage(key.stage)
+                .is_some_and(|stage| stage.affinity.is_some()),
             has_jobs: spec.has_jobs() && spec.job_stages().contains(&key.stage),
         };
         self.0.send_if_modified(|state| {
@@ -196,7 +201,9 @@ impl State {
             return Window::default();
         }
         let upstreams = self.upstream_count(stage);
-        if stage.has_connections {
+        if stage.has_homes {
+            credit::share_with_affinity(stage.window, upstreams)
+        } else if stage.has_connections {
             credit::share_of_connections(stage.window, upstreams)
         } else if stage.has_jobs {
             // An agent would use further credits to pile up jobs at its own node.
@@ -255,7 +262,10 @@ impl UpstreamWindows {
                 .get_mut(key)
                 .filter(|share| share.replicas > 0 && share.limit > 0)
             {
-                share.replicas += count;
+                // With affinity, another number of replicas would move keys.
+                if state.stages.get(key).is_some_and(|stage| !stage.has_homes) {
+                    share.replicas += count;
+                }
                 share.limit += count;
             }
         }

@@ -50,6 +50,7 @@ impl Pool {
                 Some(next) if code.is_ok() => {
                     request.arrived = now;
                     request.losses = 0;
+                    request.affinity = None;
                     request.payload = Payload::Slice(item.payload);
                     match next_requests.iter_mut().find(|(stage, _)| *stage == next) {
                         Some((_, requests)) => requests.push(request),

@@ -24,6 +24,15 @@ pub(super) struct Health {
     needs_review: Notify,
 }
 
+impl Health {
+    pub(super) fn new(has_homes: bool) -> Self {
+        Self {
+            outliers: Mutex::new(Outliers::new(has_homes)),
+            ..Self::default()
+        }
+    }
+}
+
 impl Pool {
     /// Records the end of a batch or connection. Call this before its place is free.
     pub(super) fn record_attempt(&self, replica: ReplicaId, attempt: Attempt, now: Instant) {

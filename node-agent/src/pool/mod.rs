@@ -9,6 +9,7 @@ mod callers;
 pub(crate) mod credit_windows;
 mod deliver;
 mod health;
+mod homes;
 mod load;
 mod parts;
 pub(crate) mod queue;
@@ -27,11 +28,11 @@ use mosec_dispatch::batch::Limits;
 use mosec_dispatch::queue::Queue;
 use mosec_dispatch::retry::RetryPolicy;
 use mosec_dispatch::sharing::Sharing;
-use mosec_dispatch::{Registry, Window, credit};
+use mosec_dispatch::{Registry, Window, affinity, credit};
 use mosec_shm_ring::Arena;
 use mosec_types::recent::StageMeter;
 use mosec_types::spec::Delivery;
-use mosec_types::{PipelineSpec, ReplicaId, StageIndex, StageKey};
+use mosec_types::{PipelineSpec, ReplicaId, RouteIndex, StageIndex, StageKey};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -54,6 +55,8 @@ pub(crate) struct Pool {
     awaited_stages: BTreeSet<StageIndex>,
     pub(crate) metrics: PoolMetrics,
     limits: Limits,
+    /// The [`affinity::patience`] of the shortest route, if the stage has workers with `affinity`.
+    patience: Option<Duration>,
     retry_policy: RetryPolicy,
     windows: Windows,
     pub(crate) callers: callers::Callers,
@@ -117,6 +120,12 @@ impl Pool {
         let retry_policy = RetryPolicy::of(spec, key.stage)?;
         let parts = parts::Parts::of(stage, &retry_policy);
         let is_shared = stage.max_concurrency.is_none() && spec.job_stages().contains(&key.stage);
+        let routes = (0..)
+            .zip(&spec.routes)
+            .filter(|(_, route)| route.first() == Some(key.stage));
+        let timeout = routes
+            .map(|(index, _)| spec.declared_timeout(RouteIndex(index)))
+            .min();
         Some(Arc::new(Self {
             stage: key,
             spec: spec.clone(),
@@ -125,6 +134,7 @@ impl Pool {
             awaited_stages: awaited_stages(spec, key.stage),
             metrics: metrics.pool(spec.name.as_str(), &stage.name, stage.max_batch_size > 1),
             limits: Limits::of(stage),
+            patience: stage.affinity.as_ref().and(timeout).map(affinity::patience),
             windows: windows.clone(),
             callers: Default::default(),
             parts,
@@ -133,7 +143,7 @@ impl Pool {
             warm_up: Mutex::default(),
             measurements: spec.scales().then(Mutex::default),
             recent: Mutex::default(),
-            health: health::Health::default(),
+            health: health::Health::new(stage.affinity.is_some()),
             state: Mutex::default(),
         }))
     }
@@ -203,11 +213,15 @@ impl Pool {
         let replicas: u32 = state.open_workers().map(replicas).sum();
         // Upstreams send requests to other nodes or keep them, but do not reject them.
         let opens_soon = state.is_replacing || ready > 0;
-        let window = Window {
+        let mut window = Window {
             offer: self.next_offer(state),
             replicas: replicas.max(opens_soon.into()),
             limit: state.open_workers().map(|worker| worker.depth()).sum(),
         };
+        if self.patience.is_some() {
+            let workers = state.open_workers().filter(|it| it.depth() > 0).count();
+            window.limit += credit::for_affinity(workers, self.limits.max_requests > 1);
+        }
         self.metrics.ready.set(ready.into());
         self.metrics.credits.set(window.limit.into());
         let is_starting = window.replicas == 0 && !state.starting.is_empty();

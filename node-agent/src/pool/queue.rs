@@ -85,7 +85,10 @@ impl Pool {
                 collected,
                 part,
             });
-            requests.for_each(|queued| state.queue.push(queued, queued_at));
+            match self.patience {
+                Some(_) => state.push_by_affinity(requests, self.limits.max_requests, queued_at),
+                None => requests.for_each(|queued| state.queue.push(queued, queued_at)),
+            }
             state.queue.take_turns_beyond(self.limits.max_requests);
             self.next_batch(&mut state)
         };
@@ -145,12 +148,17 @@ impl Pool {
             let mut place = BatchPlace::reserve(worker, self.clone(), false);
             if place.access == Access::Trial {
                 limits.max_requests = 1;
-            } else if state.has_lists {
+            } else if state.has_lists && state.queue.suits_all(first) {
                 // The worker for this batch already counts as used.
                 let share = state.queue.len().div_ceil(1 + state.unused_workers());
                 limits.max_requests = limits.max_requests.min(share);
             }
-            let mut requests = state.queue.take_batch(first, limits, now);
+            let mut requests = match self.patience {
+                Some(_) => state
+                    .queue
+                    .take_batch_for(place.worker.home(), first, limits, now),
+                None => state.queue.take_batch(first, limits, now),
+            };
             place.has_jobs = state.queue.follows_jobs();
             place.job_turn = state.queue.take_job_turn();
             self.record_parts(&mut requests, state);
@@ -177,6 +185,17 @@ impl Pool {
             max_requests: self.size_beside_jobs(state)?,
             ..self.limits
         };
+        if self.patience.is_some() {
+            let Some(((first, queued), worker)) = state.plan_by_affinity(self.limits.max_requests) else {
+                // A request may have lost its patience by then.
+                self.send_queue_at(Instant::now() + EXPIRY_CHECK_INTERVAL, state);
+                return None;
+            };
+            if queued.request.origin.is_repeat && self.divert_repeat(&worker, state) {
+                return self.plan_batch(state);
+            }
+            return Some((first, worker, limits));
+        }
         let can_run = |queued: &QueuedRequest| match state.pinned_worker(queued) {
             Some(worker) => worker.has_free_place(),
             // A request for the open workers must not hold up the sessions of the others.

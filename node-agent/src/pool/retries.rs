@@ -102,7 +102,7 @@ impl Pool {
     /// Does nothing if the stage has no other worker.
     pub(crate) fn move_waiting(self: &Arc<Self>, worker: &Worker, now_micros: u64) {
         // Checked first, because workers are rarely stuck, and this function is called regularly for each busy worker.
-        if !worker.is_stuck(now_micros) {
+        if !worker.is_stuck(now_micros, self.patience.unwrap_or_default()) {
             return;
         }
         let (has_other, replicas) = {
@@ -136,7 +136,9 @@ impl Pool {
             return;
         }
         let unused = self.state.lock().unused_workers();
-        for batch in std::iter::from_fn(|| worker.take_waiting_list(now)).take(unused) {
+        for batch in std::iter::from_fn(|| worker.take_waiting_list(self.patience.unwrap_or_default(), now))
+            .take(unused)
+        {
             self.requeue_unstarted(vec![batch]);
             self.send_queue();
         }

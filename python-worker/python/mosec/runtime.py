@@ -73,6 +73,7 @@ class Runtime:
     delivery: Delivery | None = None
     max_wait: str | None = None
     preload: bool | None = None
+    affinity: str | None = None
 
     def __post_init__(self) -> None:
         self.max_wait_time = from_text("maximum wait time", self.max_wait_time, duration)

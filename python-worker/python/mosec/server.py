@@ -128,6 +128,7 @@ class Server:
         delivery: Delivery | None = None,
         max_wait: str | None = None,
         preload: bool | None = None,
+        affinity: str | None = None,
         jobs: bool | Jobs = False,
         protocol: str | None = None,
     ) -> Runtime:
@@ -152,6 +153,8 @@ class Server:
         `start_timeout`: time in s after which a process that is not ready is killed. Values in `env` may be `Secret`s.
         `model_files`: repositories on the Hugging Face Hub that a cluster pins and downloads, as in a manifest.
         `preload`: import the module once and fork the processes from there, so that later starts are fast.
+        `affinity`: in a first stage, sends requests with the same "header:NAME", "cookie:NAME" or "model" to the same
+        process, so that it can keep their model loaded.
 
         `models`: values of a request's field `model` that select the route. Stages
         with the same path and the same models form one route.

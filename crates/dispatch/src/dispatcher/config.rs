@@ -32,6 +32,8 @@ pub struct StageConfig {
     /// Whether a later stage or a callee can be the cause of a long queue.
     pub waits_for_other_stages: bool,
     pub has_large_payloads: bool,
+    /// Whether the stage has workers with `affinity`.
+    pub has_homes: bool,
 }
 
 impl StageConfig {
@@ -52,6 +54,7 @@ impl StageConfig {
                 _ => Duration::ZERO,
             },
             has_large_payloads: spec.has_large_payloads(),
+            has_homes: stage.affinity.is_some(),
             longest: spec.longest_request(),
             is_autoscaled: spec.stages.iter().any(|it| it.max_replicas.is_some()),
             paces_earlier_stages: gets_all_earlier_results(spec, key.stage),

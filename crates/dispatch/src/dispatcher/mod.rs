@@ -6,6 +6,7 @@
 
 pub(crate) mod backlog;
 pub(crate) mod config;
+mod homes;
 mod overload_log;
 mod parts;
 mod scaling;
@@ -13,6 +14,7 @@ mod sent_batch;
 pub(crate) mod sessions;
 mod state;
 
+use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -103,6 +105,9 @@ impl Dispatcher {
             Some(code) => {
                 self.metrics.count_rejection(code);
                 rejected = Some((request, code));
+            }
+            None if self.config.has_homes => {
+                state.push_by_affinity(request, self.config.limits.max_requests, now)
             }
             None => state.queue.push(request, now),
         });
@@ -314,6 +319,7 @@ impl Dispatcher {
             let for_list = state.queue.lists.front();
             let for_list = for_list.and_then(|&(giver, _)| state.targets.pick_for_list(giver));
             let is_retry = for_list.is_some() || !state.queue.retries.is_empty();
+            let mut home = None;
             let mut requests = if for_list.is_some() {
                 Vec::from_iter(state.queue.lists.pop_front().map(|(_, request)| request))
             } else if is_retry {
@@ -321,6 +327,19 @@ impl Dispatcher {
                     break;
                 }
                 state.queue.retries.pop_front().unwrap_or_default()
+            } else if self.config.has_homes {
+                match state.plan_by_affinity(&self.config, now) {
+                    ControlFlow::Continue((id, first)) => {
+                        home = Some(id);
+                        state
+                            .queue
+                            .take_batch_for(id, first, self.config.limits, now, &mut actions.credits)
+                    }
+                    ControlFlow::Break(at) => {
+                        due = at;
+                        break;
+                    }
+                }
             } else {
                 let limits = self.config.limits;
                 let view = state.queue.view(limits, state.batch_time.mean());
@@ -341,7 +360,7 @@ impl Dispatcher {
             let Some(oldest) = requests.first() else {
                 continue;
             };
-            let preferred = oldest.affinity.and_then(|key| {
+            let preferred = oldest.affinity.filter(|_| home.is_none()).and_then(|key| {
                 let pinned = oldest
                     .pin()
                     .and_then(|pin| state.targets.find_open(|target| target.name() == pin.node));
@@ -360,6 +379,7 @@ impl Dispatcher {
             }
             self.record_waits(state, &mut requests, now, collected);
             let picked = preferred
+                .or(home)
                 .or(for_list)
                 .or_else(|| state.targets.pick(rand::random()));
             let Some((id, target)) = picked.and_then(|id| Some((id, state.targets.get(id)?.clone()))) else {
@@ -374,7 +394,9 @@ impl Dispatcher {
                     .record_batch(requests.len(), self.config.limits, now);
             }
             // A list that has come back is a retry, so it moves only once.
-            let is_movable = !is_retry && state.targets.has_other_below(id, load.in_flight + requests.len());
+            let is_movable = !is_retry
+                && home.is_none()
+                && state.targets.has_other_below(id, load.in_flight + requests.len());
             let sent = self.open_batch(id, requests.len(), load, None, is_movable, now);
             self.metrics.batches.record_size(requests.len());
             let batch = DispatchedBatch {

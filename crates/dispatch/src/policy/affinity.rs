@@ -2,8 +2,11 @@
 //!
 //! A gateway picks a node, and the node picks one of its replicas. Both use weighted rendezvous hashing, so all gateways
 //! agree without shared state. If a candidate is added or removed, no key moves between the others.
+//!
+//! [`pick`] is the rule for engines. Requests for workers wait for their replica in the [queue](super::queue).
 
 use std::num::NonZeroU32;
+use std::time::Duration;
 
 use mosec_wire::AffinityKey;
 use siphasher::sip::SipHasher13;
@@ -20,6 +23,12 @@ pub fn key_of(value: &[u8]) -> AffinityKey {
     AffinityKey(NonZeroU32::new(hash).unwrap_or(NonZeroU32::MIN))
 }
 
+/// Returns the time for which a request with this timeout waits for its worker while others are idle. The rest is left for
+/// loading the model elsewhere.
+pub fn patience(timeout: Duration) -> Duration {
+    timeout / 4
+}
+
 /// A node or a replica that may get a request.
 #[derive(Debug, Clone, Copy)]
 pub struct Candidate<N> {
@@ -32,7 +41,7 @@ pub struct Candidate<N> {
 }
 
 impl<N: AsRef<[u8]>> Candidate<N> {
-    fn score(&self, key: AffinityKey) -> f64 {
+    pub(super) fn score(&self, key: AffinityKey) -> f64 {
         let hash = SipHasher13::new_with_keys(key.0.get().into(), 0).hash(self.name.as_ref());
         let uniform = (f64::from(hash as u32) + 0.5) / (f64::from(u32::MAX) + 1.0);
         self.capacity as f64 / -uniform.ln()

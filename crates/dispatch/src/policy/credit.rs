@@ -133,6 +133,29 @@ pub fn share_with_jobs(window: Window, upstreams: usize, lets_clients_overtake: 
     share
 }
 
+/// Returns the further credits of a node whose workers have `affinity`.
+///
+/// Upstreams do not know the replica of a request. Those for a busy one wait at the node, and must leave credits for the
+/// others. A single replica only needs a few, so that small batches can merge. The limit is a quarter of the node's queue.
+pub fn for_affinity(workers: usize, has_batches: bool) -> u32 {
+    match workers {
+        0 => 0,
+        1 => 4 * u32::from(has_batches),
+        _ => 32 * workers.min(8) as u32,
+    }
+}
+
+/// Like [`share`], but for workers with `affinity`. The replicas are not divided, because they decide the node's share of
+/// the keys.
+pub fn share_with_affinity(window: Window, upstreams: usize) -> Window {
+    let running = window.replicas.min(window.limit);
+    let upstreams = u32::try_from(upstreams.max(1)).unwrap_or(u32::MAX);
+    Window {
+        limit: running + (window.limit - running).div_ceil(upstreams),
+        ..window
+    }
+}
+
 /// The load of one target, or of all targets together.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Load {

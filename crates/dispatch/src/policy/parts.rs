@@ -27,7 +27,7 @@ const MIN_STOP_TIME: Duration = Duration::from_millis(100);
 pub fn applies_to(stage: &StageSpec, retries: &RetryPolicy) -> bool {
     let survives =
         retries.delivery == Delivery::Retry && retries.attempts > 1 && !retries.once_later.contains(&true);
-    stage.max_batch_size > 1 && stage.max_concurrency.is_none() && survives
+    stage.max_batch_size > 1 && stage.max_concurrency.is_none() && stage.affinity.is_none() && survives
 }
 
 /// Returns whether a node accepts parts if a stage has this number of upstreams.

@@ -87,8 +87,10 @@ pub enum Affinity {
     Header(String),
     /// The value of the cookie with this name.
     Cookie(String),
-    /// The start of the conversation in a request of the OpenAI API.
+    /// The start of the conversation in a request of the OpenAI API. Only for engines.
     Prompt,
+    /// The name among the `models` of the route. Only for workers.
+    Model,
 }
 
 impl TryFrom<String> for Affinity {
@@ -104,8 +106,9 @@ impl TryFrom<String> for Affinity {
             ("header", Some(name)) if is_name(name) => Ok(Self::Header(name.into())),
             ("cookie", Some(name)) if is_name(name) => Ok(Self::Cookie(name.into())),
             ("prompt", None) => Ok(Self::Prompt),
+            ("model", None) => Ok(Self::Model),
             _ => Err(format!(
-                "expected prompt, header:NAME or cookie:NAME, found {text:?}"
+                "expected prompt, model, header:NAME or cookie:NAME, found {text:?}"
             )),
         }
     }
@@ -117,6 +120,7 @@ impl From<Affinity> for String {
             Affinity::Header(name) => format!("header:{name}"),
             Affinity::Cookie(name) => format!("cookie:{name}"),
             Affinity::Prompt => "prompt".into(),
+            Affinity::Model => "model".into(),
         }
     }
 }

@@ -270,6 +270,7 @@ impl PipelineSpec {
                     )
                 },
             );
+            self.validate_affinity(index, stage, problems);
             self.validate_anti_affinity(index, stage, problems);
             let is_called = || self.calls().any(|(_, callee)| usize::from(callee.0) == index);
             problems.check(stage.sessions().is_none() || !is_called(), &format!("stages[{index}].sessions"), || {
@@ -325,6 +326,29 @@ impl PipelineSpec {
         self.validate_shared_paths(problems);
         self.validate_public_models(problems);
         self.validate_include_usage(problems);
+    }
+
+    fn validate_affinity(&self, index: usize, stage: &StageSpec, problems: &mut Problems) {
+        let is_first = |route: &&RouteSpec| route.first().is_some_and(|it| usize::from(it.0) == index);
+        let routes = || self.routes.iter().filter(is_first);
+        let problem = match (&stage.engine, &stage.affinity) {
+            (Some(engine), None) if engine.affinity == Some(Affinity::Model) => {
+                "`model` only applies to workers: use prompt, header:NAME or cookie:NAME"
+            }
+            (_, None) => return,
+            (Some(_), _) => "only applies to workers: set the `affinity` of the engine instead",
+            (_, Some(Affinity::Prompt)) => {
+                "`prompt` only applies to stages with `engine`: use header:NAME, cookie:NAME or model"
+            }
+            _ if routes().next().is_none() => {
+                "only applies to the first stage of a route, and not to calls or later stages: remove it"
+            }
+            (_, Some(Affinity::Model)) if routes().all(|route| route.models.is_empty()) => {
+                "`model` needs a route with `models`: list them, or use header:NAME or cookie:NAME"
+            }
+            _ => return,
+        };
+        problems.check(false, &format!("stages[{index}].affinity"), || problem.into());
     }
 
     fn validate_anti_affinity(&self, stage_index: usize, stage: &StageSpec, problems: &mut Problems) {
@@ -470,6 +494,12 @@ mod tests {
             }),
             ("stages[0].spread", |s| {
                 s.stages[0].spread = vec![spread_by("zone", None); 9]
+            }),
+            ("stages[0].affinity", |s| {
+                s.stages[0].affinity = Some(Affinity::Prompt)
+            }),
+            ("stages[0].affinity", |s| {
+                s.stages[0].affinity = Some(Affinity::Model)
             }),
             ("stages[0].anti_affinity", |s| {
                 s.stages[0].anti_affinity = vec![StageIndex(0)]

@@ -126,6 +126,9 @@ pub struct StageSpec {
     /// Whether a node imports the module once, in a template process, and forks the workers from it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub preload: bool,
+    /// The part of a request that selects its worker. An engine has its own setting.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub affinity: Option<super::engine::Affinity>,
 }
 
 /// Rule for sending a batch that is not full.
@@ -210,6 +213,7 @@ impl StageSpec {
             model_files: Vec::new(),
             calls: BTreeMap::new(),
             preload: false,
+            affinity: None,
         }
     }
 

@@ -12,7 +12,8 @@ use serde::de::IgnoredAny;
 
 use super::request_body::ClientBody;
 use crate::http::json::{read, skip, to_standard};
-use crate::request::session_id::find_cookie;
+use crate::request::session_id::affinity_key;
+use crate::routing::route::Route;
 
 /// Size of the part of a body that is searched for a prompt. The request is not queued until it has arrived.
 const MAX_SCANNED_BYTES: usize = 64 * 1024;
@@ -27,19 +28,16 @@ const TEXT_PREFIX_BYTES: usize = 1024;
 ///
 /// Returns an error if the body is needed and cannot be read.
 pub(super) async fn find_key(
-    affinity: &Affinity,
+    route: &Route,
     headers: &HeaderMap,
     body: &ClientBody,
 ) -> Result<Option<AffinityKey>, ErrorCode> {
-    Ok(match affinity {
-        Affinity::Header(name) => headers.get(name).map(|value| key_of(value.as_bytes())),
-        Affinity::Cookie(name) => find_cookie(headers, name).map(key_of),
-        Affinity::Prompt => {
-            let read = tokio::time::timeout(SCAN_TIMEOUT, body.read_ahead(MAX_SCANNED_BYTES));
-            read.await.unwrap_or(Ok(()))?;
-            find_prompt(&to_standard(&body.copy_start(MAX_SCANNED_BYTES))).map(key_of)
-        }
-    })
+    if route.affinity() != Some(&Affinity::Prompt) {
+        return Ok(affinity_key(route, headers));
+    }
+    let read = tokio::time::timeout(SCAN_TIMEOUT, body.read_ahead(MAX_SCANNED_BYTES));
+    read.await.unwrap_or(Ok(()))?;
+    Ok(find_prompt(&to_standard(&body.copy_start(MAX_SCANNED_BYTES))).map(key_of))
 }
 
 /// Returns the part of a JSON object that all turns of a conversation share. The end of the object may be missing.
@@ -87,6 +85,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::request::session_id::find_cookie;
 
     #[test]
     fn the_prompt_ends_after_the_first_message_of_the_user() {

@@ -82,8 +82,8 @@ pub(super) async fn prepare(
     count_upload(shared, route, request, &body).await?;
 
     let mut received = ReceivedRequest::new(id, request, payload);
-    if let Some(affinity) = route.affinity() {
-        received.affinity = affinity::find_key(affinity, headers, &body).await?;
+    if route.affinity().is_some() {
+        received.affinity = affinity::find_key(route, headers, &body).await?;
     }
     let is_sticky =
         (is_stored && route.has_sticky_responses()) || (may_have_owner && route.sessions().is_some());

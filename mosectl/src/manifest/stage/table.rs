@@ -259,6 +259,17 @@ pub(crate) fn limits() -> Vec<Setting> {
                  there. The `env` of the replicas may differ only in `CUDA_VISIBLE_DEVICES`.",
             )
             .read(|stage, is_on| stage.preload = is_on),
+        Key::text("affinity")
+            .with("pattern", any_case("^(prompt|model|(header|cookie):[^ ]+)$"))
+            .help(
+                "Sends related requests to the same replica of a first stage: by `header:NAME` or \
+                 `cookie:NAME`, for workers also by `model`, and for engines by `prompt`.",
+            )
+            .read(|stage, affinity| match &mut stage.engine {
+                Some(engine) => engine.affinity = Some(affinity),
+                None => stage.affinity = Some(affinity),
+            })
+            .show(|stage| stage.engine.as_ref()?.affinity.as_ref().map(Shown::plain)),
     ]
 }
 
@@ -274,11 +285,6 @@ fn engines() -> Vec<Setting> {
                 engine.rules.strict_health = true;
             })
             .show(|stage| Some(Shown::plain(&stage.engine.as_ref()?.health))),
-        Key::text("affinity")
-            .with("pattern", any_case("^(prompt|(header|cookie):[^ ]+)$"))
-            .help("Sends related requests to the same engine: `prompt`, `header:NAME` or `cookie:NAME`.")
-            .read_for_engine(|engine, affinity| engine.affinity = Some(affinity))
-            .show(|stage| stage.engine.as_ref()?.affinity.as_ref().map(Shown::plain)),
         Key::text("sessions")
             .with("pattern", any_case("^(cookie|(header|field):[^ ]+)$"))
             .help("Keeps each session on its replica: by a `cookie` of the gateway, or by the engine's ID in `header:NAME` or `field:NAME`.")

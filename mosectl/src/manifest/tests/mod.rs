@@ -61,6 +61,7 @@ fn defaults_are_those_of_mosec() {
         max_memory: None,
         start_timeout: None,
         preload: false,
+        affinity: None,
         max_replicas: None,
         target_load: None,
         calls: BTreeMap::new(),
@@ -357,7 +358,7 @@ fn mistakes_with_engines_are_reported_with_their_position() {
         (
             ENGINE,
             "    affinity: user\n",
-            "p.yaml:5:15: stages[0].affinity: expected prompt, header:NAME or cookie:NAME, found \"user\"",
+            "p.yaml:5:15: stages[0].affinity: expected prompt, model, header:NAME or cookie:NAME, found \"user\"",
         ),
         (
             ENGINE,
@@ -397,7 +398,7 @@ fn mistakes_with_engines_are_reported_with_their_position() {
         (
             WORKER,
             "    affinity: prompt\n",
-            "p.yaml:5:5: stages[0].affinity: only applies to stages with `engine`",
+            "p.yaml:5:15: stages[0].affinity: `prompt` only applies to stages with `engine`",
         ),
     ];
     for (manifest, added, expected) in cases {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mosec_dispatch::queue::Queued;
 use mosec_dispatch::retry::FailureCause;
-use mosec_dispatch::{BatchOwner, JobTurn, Request};
+use mosec_dispatch::{AffinityKey, BatchOwner, JobTurn, Request};
 use mosec_telemetry::GaugeGuard;
 use mosec_types::{ErrorCode, Span, SpanKind, StageIndex};
 use parking_lot::Mutex;
@@ -166,6 +166,8 @@ pub(crate) struct WorkerBatch {
     pub(crate) turns: Turns,
     /// That of the responses so far.
     pub(super) verdict: Verdict,
+    /// The key of the request that has decided the verdict.
+    pub(super) affinity: Option<AffinityKey>,
     /// Number of requests that the worker has skipped, and of lists that it has left for another one.
     pub(super) not_run: usize,
     /// Counts the batch until the worker has finished it. Its place may be in use for longer.

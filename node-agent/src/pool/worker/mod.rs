@@ -316,6 +316,7 @@ impl Worker {
                 waited,
                 turns: Turns::default(),
                 verdict: Verdict::Neutral,
+                affinity: None,
                 not_run: 0,
             };
             state.batches.push_back(batch);

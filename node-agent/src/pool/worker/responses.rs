@@ -78,7 +78,10 @@ impl Worker {
         let is_given_back =
             |item: &ResponseItem| item.code == ErrorCode::Draining.to_wire() && pool.may_retry();
         let given_back: Vec<_> = results.extract_if(.., |(_, item)| is_given_back(item)).collect();
-        batch.verdict = batch.verdict.max(pool.judge_results(&results, turns.time));
+        let (verdict, affinity) = pool.judge_results(&results, turns.time);
+        if verdict > batch.verdict {
+            (batch.verdict, batch.affinity) = (verdict, affinity);
+        }
         batch.not_run += given_back.len();
         batch.record_results(&results, round_trip, turns);
         let has_run = batch.kept() > 0;
@@ -116,7 +119,7 @@ impl Worker {
         drop(state);
         if let Some(batch) = &finished {
             let time = if is_list { Duration::ZERO } else { turns.share };
-            place.record(batch.verdict, time, None, batch.sent + round_trip);
+            place.record(batch.verdict, time, batch.affinity, batch.sent + round_trip);
         }
         if has_new_window {
             pool.publish_window();

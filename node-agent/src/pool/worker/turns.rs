@@ -97,12 +97,17 @@ impl Worker {
     }
 
     /// Takes back the oldest batch that has waited behind lists without a call of `forward`. The process skips it.
-    pub(crate) fn take_waiting_list(&self, now: Instant) -> Option<(Vec<QueuedRequest>, Arc<BatchPlace>)> {
+    /// `patience`: as in [`Self::is_stuck`].
+    pub(crate) fn take_waiting_list(
+        &self,
+        patience: Duration,
+        now: Instant,
+    ) -> Option<(Vec<QueuedRequest>, Arc<BatchPlace>)> {
         let mut state = self.state.lock();
         let batch = state.batches.iter_mut().find(|batch| {
             batch.turns.is_only_decoded
                 && !batch.turns.is_running()
-                && batch.sent + MIN_WAIT_BEFORE_MOVE <= now
+                && batch.sent + MIN_WAIT_BEFORE_MOVE.max(patience) <= now
         })?;
         batch.turns.is_only_decoded = false;
         let cancelled: Vec<_> = batch.item_ids().collect();

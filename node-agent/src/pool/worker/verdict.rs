@@ -89,23 +89,30 @@ impl Worker {
 }
 
 impl Pool {
-    /// Judges results from a ring. `time`: the duration of their batch so far.
-    pub(super) fn judge_results(&self, results: &[(QueuedRequest, ResponseItem)], time: Duration) -> Verdict {
-        let mut verdict = Verdict::Neutral;
+    /// Judges results from a ring, and returns the key of the deciding one. `time`: the duration of their batch so far.
+    pub(super) fn judge_results(
+        &self,
+        results: &[(QueuedRequest, ResponseItem)],
+        time: Duration,
+    ) -> (Verdict, Option<AffinityKey>) {
+        let mut greatest = (Verdict::Neutral, None);
         for (QueuedRequest { request, .. }, item) in results {
             let is_too_late =
                 || time > self.spec.declared_timeout(request.route) && request.deadline <= Instant::now();
             let status = match ErrorCode::from_wire(item.code).unwrap_or(ErrorCode::Internal) {
-                ErrorCode::Ok if !is_too_late() => return Verdict::Success,
+                ErrorCode::Ok if !is_too_late() => return (Verdict::Success, request.affinity),
                 ErrorCode::Ok | ErrorCode::Cancelled => Err(Fault::Timeout),
                 ErrorCode::Response => Ok(parse_status(&item.payload.prefix(3).to_bytes()).unwrap_or(500)),
                 // For example, the shared memory is full.
                 code if code.is_retryable() => continue,
                 code => Ok(code.http_status()),
             };
-            verdict = verdict.max(mark_repeat(request, self.judge(request.id, status, time)));
+            let verdict = mark_repeat(request, self.judge(request.id, status, time));
+            if verdict > greatest.0 {
+                greatest = (verdict, request.affinity);
+            }
         }
-        verdict
+        greatest
     }
 
     /// `time`: the time for which the replica had the request.

@@ -69,8 +69,10 @@ impl Worker {
     }
 
     /// Returns whether the running batch takes so much longer than usual that no request should wait for the worker.
-    pub(crate) fn is_stuck(&self, now_micros: u64) -> bool {
-        self.state.lock().is_stuck(now_micros)
+    /// `patience`: a time for which they wait in any case, because the worker may load a model.
+    pub(crate) fn is_stuck(&self, now_micros: u64, patience: Duration) -> bool {
+        let state = self.state.lock();
+        state.is_stuck(now_micros) && state.running.is_some_and(|it| it.runs_for(now_micros) > patience)
     }
 
     /// If the worker is stuck, closes it for further batches until the running one is finished. Returns false if it is not

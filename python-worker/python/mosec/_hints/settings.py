@@ -8,9 +8,9 @@ from collections.abc import Iterator
 
 #: The settings of `append_worker`, except for `name`, which many classes have as a label.
 STAGE_SETTINGS = (
-    "anti_affinity args attempts batching calls cpus delivery env gpu_memory gpus jobs max_batch_size max_concurrency "
-    "max_memory max_replicas max_requests max_wait max_wait_time memory methods model_files models node_selector num "
-    "preload public replicas route spread start_method start_timeout target_load timeout"
+    "affinity anti_affinity args attempts batching calls cpus delivery env gpu_memory gpus jobs max_batch_size "
+    "max_concurrency max_memory max_replicas max_requests max_wait max_wait_time memory methods model_files models "
+    "node_selector num preload public replicas route spread start_method start_timeout target_load timeout"
 )
 
 

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::config::StageConfig;
 use crate::policy::batch::{Limits, QueueView};
-use crate::policy::queue::Queue;
+use crate::policy::queue::{Place, Queue};
 use crate::policy::targets::TargetId;
 use crate::request::Request;
 use crate::request::job_turn::JobTurn;
@@ -33,7 +33,8 @@ pub(crate) struct Backlog {
     pub(crate) retries: VecDeque<Vec<Request>>,
     /// Like `retries`, for long lists that a target has given back. They wait for another one, and block no other requests.
     pub(crate) lists: VecDeque<(TargetId, Request)>,
-    waiting: Queue<Request>,
+    /// Only this module adds and removes requests.
+    pub(super) waiting: Queue<Request>,
     /// Index of `waiting`. It exists only from a search until the next check for expired requests, or until the queue is empty.
     ids: Option<HashSet<RequestId>>,
     capacity: usize,
@@ -120,11 +121,16 @@ impl Backlog {
 
     #[inline]
     pub(crate) fn push(&mut self, request: Request, now: Instant) {
+        self.push_to(None, request, now);
+    }
+
+    #[inline]
+    pub(crate) fn push_to(&mut self, home: Option<u64>, request: Request, now: Instant) {
         if let Some(ids) = &mut self.ids {
             ids.insert(request.id);
         }
         self.surplus = self.surplus.min(self.used());
-        self.waiting.push(request, now);
+        self.waiting.push_to(home, request, now);
         // The overload is not over while it only waits at an earlier stage.
         if self.surplus > 0 || self.waiting.was_overloaded() {
             // Slower earlier stages would also delay the keys that have not caused it.
@@ -161,8 +167,28 @@ impl Backlog {
             return Vec::new();
         };
         let requests = self.waiting.take_batch(first, limits, now);
+        self.record_batch(&requests, credits);
+        requests
+    }
+
+    /// As in [`Queue::take_batch_for`].
+    pub(crate) fn take_batch_for(
+        &mut self,
+        target: TargetId,
+        first: Place,
+        limits: Limits,
+        now: Instant,
+        credits: &mut Vec<UpstreamCredit>,
+    ) -> Vec<Request> {
+        let requests = self.waiting.take_batch_for(target.0, first, limits, now);
+        self.record_batch(&requests, credits);
+        requests
+    }
+
+    #[inline]
+    fn record_batch(&mut self, requests: &[Request], credits: &mut Vec<UpstreamCredit>) {
         if let Some(ids) = &mut self.ids {
-            for request in &requests {
+            for request in requests {
                 ids.remove(&request.id);
             }
         }
@@ -172,7 +198,6 @@ impl Backlog {
             // Other senders may fill the free places at once, so the earlier stage does not wait for a shorter queue.
             credits.extend(self.credits.drain(..requests.len().min(self.credits.len())));
         }
-        requests
     }
 
     /// As in [`Queue::take_job_turn`].

@@ -18,6 +18,8 @@ pub(super) struct Source {
     pub(super) key: Option<NonZeroU32>,
     pub(super) caller: Option<StageIndex>,
     pub(super) is_job: bool,
+    /// The node or replica for which the requests wait. See [`super::homes`].
+    pub(super) home: Option<u64>,
 }
 
 impl Source {
@@ -26,6 +28,7 @@ impl Source {
             key: origin.key,
             caller: origin.call.map(|call| call.caller),
             is_job: origin.is_job,
+            home: None,
         }
     }
 }

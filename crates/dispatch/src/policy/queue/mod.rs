@@ -5,7 +5,10 @@
 //! 2. Clients go before jobs, which still get their [`job_share`].
 //! 3. Each API key and each caller has a [`lane`]. Lanes take turns if they compete, and otherwise the oldest request goes.
 //! 4. A lane gives its oldest request, or its newest one during an [`overload`].
+//!
+//! With `affinity`, these steps apply to the lanes of each of the [`homes`].
 
+mod homes;
 mod job_share;
 mod lane;
 mod overload;
@@ -16,6 +19,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use self::homes::RecentKeys;
 use self::job_share::JobShare;
 use self::lane::{Entry, Lane, Source, Ticket};
 use self::overload::{Order, Overload};
@@ -64,6 +68,9 @@ pub struct Queue<T> {
     retries: VecDeque<T>,
     /// Includes empty lanes, which keep their memory and their place in the turns.
     lanes: Vec<Lane<T>>,
+    /// [`MAX_LANES`] for each home.
+    max_lanes: usize,
+    recent_keys: RecentKeys,
     len: usize,
     /// Number of jobs in the lanes.
     jobs: usize,
@@ -99,6 +106,8 @@ impl<T> Default for Queue<T> {
         Self {
             retries: VecDeque::new(),
             lanes: Vec::new(),
+            max_lanes: MAX_LANES,
+            recent_keys: RecentKeys::default(),
             len: 0,
             jobs: 0,
             pushed: 0,
@@ -175,9 +184,15 @@ impl<T: Queued> Queue<T> {
             return true;
         }
         self.has_turns = true;
-        let own = self
-            .find_lane(Source::of(origin))
-            .map_or(0, |lane| self.lanes[lane].len);
+        let source = Source::of(origin);
+        let at_homes = self.lanes.iter().filter(|lane| {
+            Source {
+                home: None,
+                ..lane.source
+            } == source
+        });
+        let own = self.find_lane(source).map_or(0, |lane| self.lanes[lane].len);
+        let own = own.max(at_homes.map(|lane| lane.len).sum());
         let is_flood = |lane: &Lane<T>| !lane.source.is_job && lane.len / 2 > own;
         self.clients() / 2 < limit && self.lanes.iter().any(is_flood)
     }
@@ -198,6 +213,12 @@ impl<T: Queued> Queue<T> {
     /// Adds a request that arrives now.
     #[inline]
     pub fn push(&mut self, item: T, now: Instant) {
+        self.push_to(None, item, now);
+    }
+
+    /// The same with a result of [`Self::pick_home`].
+    #[inline]
+    pub fn push_to(&mut self, home: Option<u64>, item: T, now: Instant) {
         if self.is_empty() {
             (self.has_turns, self.busy_since, self.batches) = (false, Some(now), 0);
             // All lanes start equal, or a new flood would go before the keys that were there first.
@@ -213,13 +234,21 @@ impl<T: Queued> Queue<T> {
             || self.is_overloaded()
             || request.origin.call.is_some() && !request.origin.is_job
             || self.lanes.len() > 1 && self.is_too_long(request.deadline, now);
-        self.put_back(item, now);
+        self.insert(home, item, now);
     }
 
     /// Adds a request at the place that it has if it was queued at this time.
     #[inline]
     pub fn put_back(&mut self, item: T, queued: Instant) {
-        let source = Source::of(&item.request().origin);
+        self.insert(None, item, queued);
+    }
+
+    #[inline]
+    fn insert(&mut self, home: Option<u64>, item: T, queued: Instant) {
+        let source = Source {
+            home,
+            ..Source::of(&item.request().origin)
+        };
         let lane = self.find_lane(source).unwrap_or_else(|| self.open_lane(source));
         self.lanes[lane].insert(item, Ticket(queued, self.pushed));
         self.pushed += 1;
@@ -236,7 +265,7 @@ impl<T: Queued> Queue<T> {
     /// Returns the request that begins the next batch. `can_run`: returns false if a request waits for a certain replica.
     #[inline]
     pub fn next(&self, batch_size: usize, can_run: impl Fn(&T) -> bool) -> Option<(Place, &T)> {
-        let place = self.select(self.is_turn_of_jobs(batch_size), &can_run)?;
+        let place = self.select(self.is_turn_of_jobs(batch_size), &can_run, &|_, _| true)?;
         Some((place, self.get(place)))
     }
 
@@ -244,6 +273,17 @@ impl<T: Queued> Queue<T> {
     ///
     /// It may include requests that are no longer live, which the caller has to fail. Those that have waited take no room.
     pub fn take_batch(&mut self, first: Place, limits: Limits, now: Instant) -> Vec<T> {
+        self.fill_batch(first, limits, now, &|_, _| true)
+    }
+
+    #[inline]
+    fn fill_batch(
+        &mut self,
+        first: Place,
+        limits: Limits,
+        now: Instant,
+        suits: &impl Fn(&Lane<T>, &T) -> bool,
+    ) -> Vec<T> {
         let prefers_jobs = first.lane.is_some_and(|lane| self.lanes[lane].source.is_job);
         let is_single = limits.max_requests == 1 || self.get(first).runs_alone();
         let mut batch = Vec::with_capacity(limits.max_requests.min(self.len));
@@ -260,7 +300,7 @@ impl<T: Queued> Queue<T> {
             }
             let fits = |item: &T| !item.runs_alone() && bytes + item.request().size() <= limits.max_bytes;
             next = self
-                .select(prefers_jobs, &|_| true)
+                .select(prefers_jobs, &|_| true, suits)
                 .filter(|&place| fits(self.get(place)));
         }
         self.batches += 1;
@@ -311,8 +351,14 @@ impl<T: Queued> Queue<T> {
             || self.clients() < batch_size && self.oldest().is_some_and(|item| item.request().origin.is_job)
     }
 
+    /// `suits`: gets a lane and its next request, and returns false to skip the whole lane.
     #[inline]
-    fn select(&self, prefers_jobs: bool, can_run: &impl Fn(&T) -> bool) -> Option<Place> {
+    fn select(
+        &self,
+        prefers_jobs: bool,
+        can_run: &impl Fn(&T) -> bool,
+        suits: &impl Fn(&Lane<T>, &T) -> bool,
+    ) -> Option<Place> {
         if let Some(index) = self.retries.iter().position(can_run) {
             return Some(Place { lane: None, index });
         }
@@ -322,7 +368,8 @@ impl<T: Queued> Queue<T> {
                 true => Order::OldestFirst,
                 false => self.overload.order(),
             };
-            Some((number, lane.next(order, can_run)?))
+            let index = lane.next(order, can_run)?;
+            suits(lane, &lane.entries[index].first).then_some((number, index))
         };
         let precedence = |&(number, index): &(usize, usize)| {
             let lane = &self.lanes[number];
@@ -403,14 +450,14 @@ impl<T: Queued> Queue<T> {
     }
 
     fn is_out_of_lanes(&self) -> bool {
-        self.lanes.len() >= MAX_LANES && self.lanes[..MAX_LANES].iter().all(|lane| lane.len > 0)
+        self.lanes.len() >= self.max_lanes && self.lanes[..self.max_lanes].iter().all(|lane| lane.len > 0)
     }
 
     fn open_lane(&mut self, mut source: Source) -> usize {
         // A key that got a new lane for each request would always be next.
-        let may_reuse = !self.has_turns || self.lanes.len() >= MAX_LANES;
+        let may_reuse = !self.has_turns || self.lanes.len() >= self.max_lanes;
         // The further lanes stay shared, or each reuse would add another.
-        let mut reusable = self.lanes.iter().take(MAX_LANES);
+        let mut reusable = self.lanes.iter().take(self.max_lanes);
         if let Some(index) = reusable.position(|lane| may_reuse && lane.len == 0) {
             (self.lanes[index].source, self.lanes[index].last_turn) = (source, 0);
             return index;

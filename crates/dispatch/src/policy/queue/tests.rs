@@ -91,6 +91,85 @@ fn a_batch_is_bounded_by_requests_and_bytes() {
     }
 }
 
+impl Bench {
+    /// Adds requests with different affinity keys.
+    fn push_to(&mut self, home: Option<u64>, ids: impl IntoIterator<Item = u64>, origin: Origin) {
+        for id in ids {
+            let mut request = self.request(id, origin);
+            request.affinity = Some(crate::affinity::key_of(&id.to_le_bytes()));
+            self.queue.push_to(home, request, self.now);
+        }
+    }
+
+    fn take_for(&mut self, taker: u64) -> Vec<u64> {
+        let limits = Limits {
+            max_requests: 4,
+            max_bytes: usize::MAX,
+            max_wait: Duration::ZERO,
+            batching: Batching::Window,
+        };
+        let next = self
+            .queue
+            .next_for(taker, 4)
+            .or_else(|| self.queue.next_to_move(|_| true, self.now));
+        let Some((first, _)) = next else { return Vec::new() };
+        let batch = self.queue.take_batch_for(taker, first, limits, self.now);
+        batch.iter().map(|request| request.id.0).collect()
+    }
+}
+
+#[test]
+fn requests_wait_for_their_home_until_they_are_overdue_or_it_closes() {
+    let mut bench = Bench::new();
+    bench.push_to(Some(1), [1, 1, 2, 3], Origin::default());
+    bench.push_to(Some(2), [4, 5], Origin::default());
+    bench.push_to(None, [6], Origin::default());
+    assert_eq!(bench.take_for(2), [4, 5, 6]);
+    bench.now += Duration::from_millis(749);
+    assert!(bench.take_for(2).is_empty());
+    bench.now += Duration::from_millis(1);
+    assert_eq!(bench.take_for(2), [1, 1]);
+    bench.queue.retain_homes(|home| home != 1);
+    assert_eq!(bench.take_for(2), [2, 3]);
+}
+
+#[test]
+fn a_flood_at_many_homes_leaves_places_and_turns_for_other_keys() {
+    let mut bench = Bench::new();
+    let [flood, other] = ["flood", "other"].map(|name| Origin::client(Some(name)));
+    for home in 0..4 {
+        bench.push_to(Some(home), 0..25, flood);
+    }
+    assert!(!bench.queue.admits(&flood, 100));
+    assert!(bench.queue.admits(&other, 100));
+    bench.push_to(Some(3), [99], other);
+    assert!(bench.take_for(3).contains(&99));
+}
+
+#[test]
+fn each_request_leaves_once_and_only_for_its_home() {
+    for seed in 0..20 {
+        let (mut bench, mut random) = (Bench::new(), SmallRng::seed_from_u64(seed));
+        let origins = [Origin::default(), Origin::JOB, Origin::client(Some("a"))];
+        let mut taken = Vec::new();
+        for id in 0..600 {
+            if id < 300 {
+                bench.push_to(Some(id % 5), [id], origins[random.random_range(0..3usize)]);
+            }
+            let taker = if id < 300 {
+                random.random_range(0..40)
+            } else {
+                id % 5
+            };
+            let batch = bench.take_for(taker);
+            assert!(batch.iter().all(|id| id % 5 == taker), "seed {seed}");
+            taken.extend(batch);
+        }
+        taken.sort_unstable();
+        assert_eq!(taken, Vec::from_iter(0..300u64), "seed {seed}");
+    }
+}
+
 #[test]
 fn a_request_with_many_calls_takes_turns_with_short_ones_and_with_clients() {
     let mut bench = Bench::new();

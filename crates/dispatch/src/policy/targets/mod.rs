@@ -295,6 +295,28 @@ impl<T: Clone> Targets<T> {
         affinity::pick(key, candidates)
     }
 
+    /// Returns the targets for which requests may wait, with their batches.
+    pub(crate) fn homes(&self, name_of: fn(&T) -> &str) -> impl Iterator<Item = (u64, Candidate<&str>)> {
+        let open = self.entries.iter().filter(|(_, entry)| entry.is_open());
+        open.map(move |(id, entry)| {
+            let candidate = Candidate {
+                name: name_of(&entry.target),
+                requests: entry.batch_sizes.len(),
+                capacity: entry.window.replicas as usize,
+            };
+            (id.0, candidate)
+        })
+    }
+
+    pub(crate) fn is_open(&self, id: TargetId) -> bool {
+        self.entries.get(&id).is_some_and(Entry::is_open)
+    }
+
+    /// Returns the targets that may receive a batch now, best rank first.
+    pub(crate) fn available(&self) -> impl Iterator<Item = TargetId> {
+        self.available.iter().flatten().copied()
+    }
+
     /// Returns the target of a pinned request, even if it has no credit. The request then waits there and blocks no others.
     pub(crate) fn find_open(&self, is_wanted: impl Fn(&T) -> bool) -> Option<TargetId> {
         let is_open = |entry: &Entry<T>| entry.is_open() && entry.paused_until.is_none();

@@ -84,11 +84,11 @@ prop_compose! {
         (max_replicas, target_load, max_requests, max_memory, start_timeout) in (any::<Option<u32>>(), any::<Option<u32>>(), any::<Option<u32>>(), any::<Option<u64>>(), option::of(millis())),
         spread in vec(("[a-z]{0,4}", any::<Option<u32>>()).prop_map(|(by, max)| Spread { by, max }), 0..3),
         (anti_affinity, calls) in (vec(any::<u16>().prop_map(StageIndex), 0..3), vec(("[a-z]{1,4}", any::<u16>().prop_map(StageIndex)), 0..3)),
-        (engine, max_concurrency, args) in (option::of(engine()), any::<Option<u32>>(), option::of(".{0,9}")),
+        (engine, max_concurrency, args, affinity) in (option::of(engine()), any::<Option<u32>>(), option::of(".{0,9}"), option::of("model|header:[a-z]{1,9}")),
     ) -> StageSpec {
         let secret = |(variable, name, as_file): (_, String, _)| (variable, mosec_types::spec::SecretUse { name: name.parse().unwrap(), as_file });
         let secrets = secrets.into_iter().map(secret).collect();
-        StageSpec { calls: calls.into_iter().collect(), max_replicas, target_load, name, module, class, replicas, max_batch_size, max_wait, timeout, env, node_selector, delivery, attempts, mime, streaming, batching, request_headers, needs: ResourceRequirements { gpus, gpu_memory, cpus, memory }, spread, anti_affinity, max_requests, max_memory, engine, max_concurrency, args, start_timeout, secrets, model_files, preload }
+        StageSpec { affinity: affinity.map(|text| text.try_into().unwrap()), calls: calls.into_iter().collect(), max_replicas, target_load, name, module, class, replicas, max_batch_size, max_wait, timeout, env, node_selector, delivery, attempts, mime, streaming, batching, request_headers, needs: ResourceRequirements { gpus, gpu_memory, cpus, memory }, spread, anti_affinity, max_requests, max_memory, engine, max_concurrency, args, start_timeout, secrets, model_files, preload }
     }
 }
 
