@@ -30,7 +30,7 @@ test-python: wheel-dev $(if $(FULL),target/plasma-venv/.wheel-dev) ## test the P
 
 test-python-slow: wheel-dev target/python-env/.installed $(if $(FULL),target/newest-venv/.wheel-dev) ## test the Python package with clusters, engines and other interpreters
 	$(BIN)/$(PYTEST) $(PARALLEL) 6 python-worker/tests -m slow
-	$(if $(FULL),env -u MOSEC_TEST_LONG target/newest-venv/bin/$(PYTEST) $(PARALLEL) 6 python-worker/tests -k 'not redis')
+	$(if $(FULL),env -u MOSEC_TEST_LONG target/newest-venv/bin/$(PYTEST) $(PARALLEL) 6 python-worker/tests -k 'not redis and not onnx')
 
 # Also omits the files that mostly test the Rust code below the package.
 test-python-quick: wheel-dev ## run the quicker tests of the Python package

@@ -19,7 +19,7 @@ def test_only_these_modules_and_names_are_public() -> None:
     modules = [module.name for module in pkgutil.iter_modules([str(ROOT)]) if not module.name.startswith("_")]
     assert " ".join(modules) == (
         "args commands context coordinator env errors inspect log mixin protocol response runner runtime server "
-        "testing upload worker"
+        "testing upload worker workers"
     )
     assert " ".join(mosec.__all__) == (
         "CallError ClientError Context DecodingError Done EncodingError FileResponse HTTPError Handle Response "

@@ -15,6 +15,7 @@ import mosec.context
 import mosec.errors
 import mosec.mixin
 import mosec.testing
+import mosec.workers
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 # A sentence that begins with the names of parameters and a colon.
@@ -31,6 +32,7 @@ def render() -> str:
     blocks += ["## Errors", *_paragraphs(mosec.errors.__doc__), *_describe(mosec, errors, "###")]
     blocks += _describe(mosec.errors, ["MosecError", "MosecTimeoutError"], "###")
     blocks += ["## Mixins", *_paragraphs(mosec.mixin.__doc__), *_describe(mosec.mixin, mosec.mixin.__all__, "###")]
+    blocks += ["## Built-in workers", *_describe(mosec.workers, mosec.workers.__all__, "###")]
     blocks += ["## Testing", *_describe(mosec.testing, [name for name in testing if name[0] != "_"], "###")]
     return "\n\n".join(filter(None, blocks))
 

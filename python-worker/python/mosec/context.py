@@ -64,8 +64,9 @@ class Context:
     thread-safe, fast enough for a loop, and can be called after the response has been sent.
     """
 
-    __slots__ = ("_batch_key", "_header_names", "_headers", "_reporter", "_state")
+    __slots__ = ("_batch_key", "_header_names", "_headers", "_parameters", "_reporter", "_state")
     _batch_key: Any
+    _parameters: Mapping[str, Any]
 
     def __init__(self, state: Any = None, header_names: Collection[str] = (), **old_names: Any) -> None:
         """`state`: a `RequestState` of either kind. `header_names`: the worker's `request_headers`, in lower case."""
@@ -90,6 +91,11 @@ class Context:
     def batch_key(self) -> Any:
         """The key that all items of this call of `forward` share, or `None` if no method has `@batch_key`."""
         return getattr(self, "_batch_key", None)
+
+    @property
+    def parameters(self) -> Mapping[str, Any]:
+        """The `parameters` of a request to a worker with `TensorMixin`. They are equal for all rows of a batch."""
+        return getattr(self, "_parameters", {})
 
     @property
     def key_name(self) -> str | None:

@@ -219,9 +219,16 @@ def _check_workers(argv: Sequence[str]) -> dict[str, Any]:
     result: dict[str, Any] = {"workers": workers, "warnings": warnings}
     if not (values.service or without_script) or any("error" in worker for worker in workers):
         return result
+    service = json.loads(without_script) if without_script else values.service
+    try:
+        for route in service["routes"]:
+            if first := service["stages"][route["stages"][0]]:
+                signatures.check_protocol(source.load_worker_class(*first[1:3]), route)
+    except TypeError as mismatch:
+        return error_result(str(mismatch))
     if without_script:
         try:
-            result["openapi"] = _openapi_of_manifest(json.loads(without_script))
+            result["openapi"] = _openapi_of_manifest(service)
         except Exception as error:  # types may run any code, and the pipeline also works without the document
             result["warnings"].append(f"the OpenAPI document does not describe types: {_summary(error)}")
         return result

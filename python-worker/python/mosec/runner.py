@@ -27,7 +27,7 @@ from mosec._process.threads import default_threads
 from mosec._responses import last_error
 from mosec._user_code import class_check, launch, source
 from mosec.log import add_request_ids_to_other_loggers, internal_logger
-from mosec.worker import Worker, is_async, is_default, splits, worker_label
+from mosec.worker import Worker, has_tensors, is_async, is_default, splits, worker_label
 
 # Same as the remarks in node-agent/src/supervisor.
 _CLASS_REMARK = " (needs a newer `mosec` package in this Python interpreter)"
@@ -81,11 +81,12 @@ def main() -> int:
 
             independent.run(channel, worker_class, spec, concurrency)
             return 0
-        worker, forward = _create_worker(worker_class, spec)
+        loop_class, forward_class = _batch_classes(worker_class)
+        worker, forward = _create_worker(worker_class, spec, forward_class)
         if worker.zero_copy:
             channel.enable_views()
         may_repeat = stage.get("delivery") != "at_most_once"
-        loop = BatchLoop(channel, worker, forward, stage["timeout"] / 1000, may_repeat)
+        loop = loop_class(channel, worker, forward, stage["timeout"] / 1000, may_repeat)
         install_signal_handlers(loop.on_alarm)
     except BaseException as error:  # report any error to the node agent, including SystemExit
         if os.getpid() != pid:  # a process that user code has forked
@@ -174,13 +175,23 @@ def _load_user_code(spec: dict[str, Any]) -> type[Worker]:
     return worker_class
 
 
-def _create_worker(worker_class: type[Worker], spec: dict[str, Any]) -> tuple[Worker, Forward]:
+def _batch_classes(worker_class: type[Worker]) -> tuple[type[BatchLoop], type[Forward]]:
+    if not has_tensors(worker_class):
+        return BatchLoop, Forward
+    from mosec._tensors import forward, loop
+
+    return loop.TensorLoop, forward.TensorForward
+
+
+def _create_worker(
+    worker_class: type[Worker], spec: dict[str, Any], forward_class: type[Forward] = Forward
+) -> tuple[Worker, Forward]:
     """Creates a worker that gets batches, and warms it up."""
     if is_async(worker_class):
         worker, event_loop = create_with_loop(lambda: instantiate(worker_class, spec))
     else:
         worker, event_loop = instantiate(worker_class, spec), None
-    forward = Forward(worker, event_loop)
+    forward = forward_class(worker, event_loop)
     if dry_run.is_on():
         dry_run.use_example(worker, is_called=spec.get("is_called", False))
     else:

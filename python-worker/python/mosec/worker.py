@@ -225,6 +225,11 @@ def splits(worker: Worker | type[Worker]) -> bool:
     return all(callable(getattr(worker, name, None)) for name in ("split_request", "join_results"))
 
 
+def has_tensors(worker: type[Worker]) -> bool:
+    """Returns whether a class has `TensorMixin`."""
+    return getattr(worker, "_mosec_tensors", None) is True
+
+
 def sends_parts(worker: type[Worker]) -> bool:
     """Returns whether the response of a worker consists of parts."""
     return yields(worker) or issubclass(worker, StepWorker)

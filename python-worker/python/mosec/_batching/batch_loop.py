@@ -43,6 +43,8 @@ Responses = dict[int, tuple[int, Any]]
 class BatchLoop:
     """Takes batches from the channel, runs them and sends a response for each item."""
 
+    _groups: type[GroupedBatches] = GroupedBatches
+
     def __init__(self, channel: Any, worker: Worker, forward: Forward, timeout: float, may_repeat: bool = True) -> None:
         """`may_repeat`: whether `forward` may get an item again after a failed call."""
         self._channel = channel
@@ -184,13 +186,14 @@ class BatchLoop:
         except FAILURES as error:
             if not self.should_halve(error):
                 return responses | dict.fromkeys(positions, self.error_response(error))
-            results = None
+            needs_collection, results = is_out_of_memory(error), None
         if results is None:
             # Only outside the handler does the error release the memory of the failed call.
             del inputs
-            gc.collect()
+            if needs_collection:
+                gc.collect()
             self.respond_to(responses)
-            halves = GroupedBatches(self, self._channel, (len(positions) + 1) // 2)
+            halves = self._groups(self, self._channel, (len(positions) + 1) // 2)
             ran_for = time.monotonic() - self._started_at
             halves.add(self.batch, ((position, items[position]) for position in positions), ran_for)
             halves.run()

@@ -41,7 +41,7 @@ class GroupedBatches:
         self._loop, self._channel, self._worker, self._max_size = loop, channel, loop.worker, max_size
         self._open = OpenBatches(channel, max_size, limits)
         self._queue = ItemQueue(max_size, self._worker.max_batch_cost or math.inf)
-        self._limits = limits
+        self._limits, self._splits = limits, splits(self._worker)
         #: Groups of the newest batch that each other node gets.
         self._moved_groups = 0.0
         #: Long lists that wait for the successor of this process. Their items are not in the queue.
@@ -110,16 +110,23 @@ class GroupedBatches:
         self._select([request])
         try:
             request.data = self._loop.decode_for_batch(request.flags, request.payload)
-            request.items, request.results = items.split(self._worker, request.data), {}
-            costs = items.costs(self._worker, request.items, len(request.payload))
-            if keys := self._loop.keys:
-                request.batch_keys = [keys.of(item, request.context) for item in request.items]
+            costs, request.results = self._split(request), {}
         except FAILURES as error:
             self._fail([request], error)
         else:
             if not (request.flags & (_MOVABLE | _LATE) and self._leave_for_other_worker(request, costs)):
                 self._queue.add(request.key, costs, request.batch_keys)
                 self._finish_if_complete(request)
+
+    def _split(self, request: OpenRequest) -> list[float]:
+        """Sets the items of a decoded request and their keys. Returns their costs."""
+        request.items = items.split(self._worker, request.data)
+        if keys := self._loop.keys:
+            request.batch_keys = [keys.of(item, request.context) for item in request.items]
+        return items.costs(self._worker, request.items, len(request.payload))
+
+    def _join(self, request: OpenRequest, results: list[Any]) -> Any:
+        return items.join(self._worker, request.data, results)
 
     def _leave_for_other_worker(self, request: OpenRequest, costs: list[float]) -> bool:
         """Leaves a long list for another node or for the successor (ADR 67). Returns false if it runs here."""
@@ -177,7 +184,7 @@ class GroupedBatches:
         requests, numbers = [self._open.requests[key] for _, key, _ in group], [key[0] for _, key, _ in group]
         for request in requests:
             request.has_started = True
-        if self._loop.keys:
+        if requests[0].batch_keys:
             self._key = requests[0].batch_keys[group[0][2]]
             # Without reports of turns, the node agent limits the time of the whole batch.
             self._timed_key = self._key if self._limits else None
@@ -202,7 +209,7 @@ class GroupedBatches:
         if runs_in_halves:
             return
         # Whole requests with one key fail together like a batch. Otherwise, each would try to load a broken model.
-        if len(numbers) == 1 or (self._key and not splits(self._worker)):
+        if len(numbers) == 1 or (self._key and not self._splits):
             self._queue.take(group)
             self._fail(self._requests_of(group), error)
             return
@@ -243,7 +250,7 @@ class GroupedBatches:
         self._select([request])
         try:
             results = [request.results[index] for index in range(len(request.items))]
-            result = items.join(self._worker, request.data, results)
+            result = self._join(request, results)
         except FAILURES as error:
             self._fail([request], error)
         else:

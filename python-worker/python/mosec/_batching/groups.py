@@ -42,9 +42,12 @@ class ItemQueue:
     All items of a group have the same batch key, which is `None` for a worker without keys.
     """
 
-    def __init__(self, max_size: int, max_cost: float) -> None:
-        """The size of a group times its highest cost is at most `max_cost`. An item above this limit runs alone."""
-        self._max_size, self._max_cost = max_size, max_cost
+    def __init__(self, max_size: int, max_cost: float, pads: bool = True) -> None:
+        """The size of a group times its highest cost is at most `max_cost`. An item above this limit runs alone.
+
+        Without `pads`, the limit applies to the sum of the costs.
+        """
+        self._max_size, self._max_cost, self._pads = max_size, max_cost, pads
         self._requests: dict[Key, _Request] = {}
         self._is_turn_of_oldest = False
         #: Batches that share no group with others, and the maximum size of their groups.
@@ -84,7 +87,11 @@ class ItemQueue:
             others = [other for other in others if other.batch == first.batch]
         elif separate:
             others = [other for other in others if other.batch not in separate]
-        group = _Group(own, separate.get(first.batch, self._max_size), self._max_cost)
+        max_size = separate.get(first.batch, self._max_size)
+        if not self._pads:
+            candidates = [own[0], *(other.items[key][0] for other in others if other is not first)]
+            return sorted(_first_fit(candidates, self._max_cost)[:max_size], key=_cost)
+        group = _Group(own, max_size, self._max_cost)
         group.fill(other.items[key] for other in others if other.is_short)
         group.fill(other.items[key] for other in others if not other.is_short)
         return sorted(group.items, key=_cost)
@@ -109,6 +116,16 @@ class ItemQueue:
         if self._is_turn_of_oldest:
             return min(self._requests.values(), key=lambda request: (request.batch, request.rank()))
         return min(self._requests.values(), key=_Request.rank)
+
+
+def _first_fit(items: list[Item], room: float) -> list[Item]:
+    """Returns the first item, and each further one for whose cost there is room."""
+    group: list[Item] = []
+    for item in items:
+        if not group or item[0] <= room:
+            group.append(item)
+            room -= item[0]
+    return group
 
 
 class _Group:

@@ -54,9 +54,13 @@ class BatchKeys:
         self.methods = [_checked_method(worker, name) for name in method_names(type(worker))]
         self._in_use: WeakValueDictionary[tuple[Any, ...], SharedKey] = WeakValueDictionary()
 
-    def of(self, item: Any, context: Context) -> SharedKey:
-        """Returns the same object for items on which all methods agree. Its value is that of the first method."""
+    def of(self, item: Any, context: Context, layout: str = "") -> SharedKey:
+        """Returns the same object for items on which all methods agree. Its value is that of the first method.
+
+        `layout`: must be equal too, such as the shapes of tensors.
+        """
         values = tuple([method(item, ctx=context) if has_ctx else method(item) for method, has_ctx in self.methods])
+        values += (None, layout)
         try:
             return self._in_use.get(values) or self._in_use.setdefault(values, SharedKey(values[0]))
         except TypeError as error:

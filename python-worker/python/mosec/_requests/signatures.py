@@ -15,7 +15,7 @@ from mosec import _reflection
 from mosec._hints import classes, settings
 from mosec._requests import annotations
 from mosec._results import models
-from mosec.worker import StepWorker, Worker, sends_parts, splits
+from mosec.worker import StepWorker, Worker, has_tensors, sends_parts, splits
 
 # The arguments that each method gets by position.
 _ARGUMENTS = {
@@ -69,9 +69,18 @@ def check_instance(worker: Worker) -> None:
             raise TypeError(problem)
 
 
+def check_protocol(worker: type[Worker], route: dict[str, Any]) -> None:
+    """Raises `TypeError` if the first stage of a route does not speak its protocol. `route`: a `RouteSpec`."""
+    start, has_protocol = f"route {route['path']!r}: {worker.__qualname__}", route.get("protocol") == "open_inference"
+    if has_protocol and not has_tensors(worker):
+        raise TypeError(f"{start} cannot serve the protocol open_inference: add TensorMixin to its base classes")
+    if has_tensors(worker) and not has_protocol:
+        raise TypeError(f"{start} has TensorMixin: set the route to /v2/models/NAME and `protocol` to open_inference")
+
+
 def batch_warning(worker: type[Worker], batching: bool) -> str | None:
     """Returns a warning if the annotations of `forward` contradict the batch size of a stage."""
-    if sends_parts(worker) or splits(worker):
+    if sends_parts(worker) or splits(worker) or has_tensors(worker):
         return None
     start = f"{worker.__qualname__}.forward is annotated with"
     try:

@@ -15,7 +15,7 @@ from mosec._responses.complete import mime_of
 from mosec._service.schemas import ANY_VALUE, COMPONENTS, Schemas
 from mosec.log import internal_logger
 from mosec.runtime import Runtime
-from mosec.worker import WebSocketWorker, Worker, sends_parts
+from mosec.worker import WebSocketWorker, Worker, has_tensors, sends_parts
 
 # Same as `MAX_OPENAPI_BYTES` in crates/types/src/spec/mod.rs.
 _MAX_BYTES = 1024 * 1024
@@ -87,6 +87,9 @@ def _build_document(
     }
     paths: dict[str, Any] = _gateway_paths() | dict.fromkeys(engine_routes, _ENGINE)
     for path, stages in routes.items():
+        if has_tensors(stages[0].worker):
+            paths[f"{path}/infer"] = {"post": _tensor_operation(stages[0].worker)}
+            continue
         request, result = map(schemas.schema_of, _uses(body_types[path]))
         operation: dict[str, Any] = {
             "summary": ", ".join(stage.worker.__name__ for stage in stages),
@@ -112,6 +115,17 @@ def _build_document(
         "info": {"title": "Mosec API", "version": __version__},
         "paths": paths,
         "components": {"schemas": schemas.components},
+    }
+
+
+def _tensor_operation(worker: type[Worker]) -> dict[str, Any]:
+    """Names no tensors, because `__init__` may set them."""
+    example = {"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 2], "data": [0.5, 1.5]}]}
+    return {
+        "summary": worker.__name__,
+        "description": "Open Inference Protocol. A GET of this path without `/infer` lists the tensors.",
+        "requestBody": {"required": True, "content": _content("application/json", {"examples": [example]})},
+        "responses": {"200": {"description": "The outputs."}, "default": {"description": "An object with `error`."}},
     }
 
 
@@ -208,7 +222,7 @@ def _uses(body_types: tuple[Any, Any]) -> list[tuple[Any, str]]:
 
 def _annotated_type(stage: Stage, read_type: Callable[[type[Worker], bool], Any]) -> Any:
     """Returns a type from the annotations of `forward`, or `Any` if it cannot be resolved."""
-    if stage.worker._mosec_schemas:  # the annotations do not describe the bodies
+    if stage.worker._mosec_schemas or has_tensors(stage.worker):  # the annotations do not describe the bodies
         return Any
     try:
         return read_type(stage.worker, stage.max_batch_size > 1)

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 from mosec._engines.engine import Engine
 from mosec._options import settings
 from mosec._options.stage import seconds
-from mosec._requests import typed
+from mosec._requests import signatures, typed
 from mosec._service import calls
 from mosec._user_code import source
 from mosec.args import Options
@@ -172,6 +172,8 @@ class Routes:
             self._route_spec(route) | {"stages": [indexes[id(stage)] for stage in stages]} | self._methods_spec(route)
             for route, stages in self.workers.items()
         ]
+        for each in routes:
+            signatures.check_protocol(stages[each["stages"][0]].worker, each)
         routes += [
             self._route_spec(route) | {"stages": [indexes[id(engine)]], "strip": self._strip[route]}
             for route, engine in self.engines.items()

@@ -1,4 +1,4 @@
-"""Other codecs, and the APIs of OpenAI and Cohere. List a mixin before `Worker` in the base classes.
+"""Other codecs, and the APIs of OpenAI, Cohere and Triton. List a mixin before `Worker` in the base classes.
 
 Most mixins need an extra package. For example, `pip install mosec-cluster[msgpack]` installs the package for
 `MsgpackMixin`. If a package is missing, the error message contains the command that installs it.
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from mosec.mixin._apis.transcription import OpenAITranscriptionMixin as OpenAITranscriptionMixin
     from mosec.mixin._apis.transcription import TranscriptionRequest as TranscriptionRequest
     from mosec.mixin.openai_worker import OpenAIEmbeddingsMixin as OpenAIEmbeddingsMixin
+    from mosec.mixin.tensor_worker import TensorMixin as TensorMixin
 
 _MODULES = {
     "ChatRequest": "_apis.chat_request",
@@ -31,6 +32,7 @@ _MODULES = {
     "RedisShmIPCMixin": "redis_worker",
     "RerankMixin": "_apis.rerank",
     "SpeechRequest": "_apis.speech",
+    "TensorMixin": "tensor_worker",
     "ToolCall": "_apis.chat_reply",
     "TranscriptionRequest": "_apis.transcription",
     "TypedMsgPackMixin": "typed_worker",

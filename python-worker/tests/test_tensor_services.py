@@ -1,0 +1,125 @@
+"""Tests `TensorMixin` with real processes, and the ONNX worker."""
+
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from kit import Cluster, Sandbox, fetch
+from tensor_bodies import HEADER, describe, pack, read
+from tensor_service import Caller, Plain, Scale
+
+from mosec import ClientError, Server
+from mosec._tensors.signature import Signature
+from mosec.testing import TestClient
+from mosec.workers import Onnx
+
+PATH = "/v2/models/m"
+ROUTE = {"route": PATH, "protocol": "open_inference", "max_batch_size": 4}
+# Types of elements in ONNX.
+FLOAT, STRING = 1, 8
+
+
+def write_onnx(path: Path, operator: str = "Neg", element: int = FLOAT, rows: int | bytes = b"n") -> str:
+    """Writes the Protobuf of a model that computes `y` from `x`. All numbers and lengths fit into one byte."""
+
+    def field(number: int, value: int | bytes) -> bytes:
+        return bytes([number << 3, value]) if isinstance(value, int) else bytes([number << 3 | 2, len(value)]) + value
+
+    shape = field(1, field(1 if isinstance(rows, int) else 2, rows)) + field(1, field(1, 2))
+    kind = field(2, field(1, field(1, element) + field(2, shape)))
+    node = field(1, b"x") + field(2, b"y") + field(4, operator.encode())
+    graph = field(1, node) + field(2, b"g") + field(11, field(1, b"x") + kind) + field(12, field(1, b"y") + kind)
+    path.write_bytes(field(1, 8) + field(7, graph) + field(8, field(2, 17)))
+    return str(path)
+
+
+def infer(send: Any, array: np.ndarray, **parameters: Any) -> dict[str, np.ndarray]:
+    request, binary = describe({"x": array}, parameters={"binary_data_output": True} | parameters)
+    body = pack(request, binary)[1]
+    response = send(f"{PATH}/infer", content=body, headers={HEADER: str(len(body) - len(binary))}).raise_for_status()
+    head, arrays = read(response.content, response.headers[HEADER])
+    assert head["model_name"] == "m"
+    return arrays
+
+
+def test_clients_callers_and_jobs_share_a_stage() -> None:
+    server = Server()
+    scale = server.append_worker(Scale, **ROUTE, jobs=True)
+    server.append_worker(Caller, route="/call", calls={"scale": scale})
+
+    def check(number: int) -> None:
+        array = np.random.default_rng(number).random((1 + number % 9, 20_000 if number % 4 else 2), np.float32)
+        send, factor = client.post if number % 7 else client.run_job, 2 + number % 2
+        np.testing.assert_array_equal(infer(send, array, factor=factor)["x"], array * factor)
+        assert client.post("/call", json=[[number, 1]] * 5).json() == {"x": [[2 * number, 2]] * 5}
+        assert client.get(f"{PATH}/config").json()["max_batch_size"] == 4
+
+    with TestClient(server, "--timeout", "60000") as client, ThreadPoolExecutor(8) as pool:
+        list(pool.map(check, range(32)))
+        wrong = client.post("/call", json=[1])
+        assert wrong.status_code == 400 and "add the axis of rows" in wrong.text
+        assert "post" in client.get("/openapi/metadata.json").json()["paths"][f"{PATH}/infer"]
+
+
+def test_a_dry_run_uses_the_example() -> None:
+    code = f"import mosec, tensor_service as t; s = mosec.Server(); s.append_worker(t.Scale, **{ROUTE}); s.run()"
+    with Sandbox(env={"PYTHONPATH": Path(__file__).parent}) as sandbox:
+        assert "dry run result" in sandbox.run("python", "-c", code, "--dry-run").stderr
+
+
+@pytest.mark.parametrize(("worker", "settings", "fix"), [(Scale, {}, "`protocol`"), (Plain, ROUTE, "add TensorMixin")])
+def test_the_mixin_and_the_protocol_need_each_other(worker: type, settings: dict[str, Any], fix: str) -> None:
+    server = Server()
+    server.append_worker(worker, **settings)
+    with pytest.raises(TypeError, match=fix), TestClient(server):
+        pass
+
+
+def test_a_script_serves_an_onnx_file(tmp_path: Path) -> None:
+    server = Server()
+    server.append_worker(Onnx, **ROUTE, model_files={"path": write_onnx(tmp_path / "a.onnx")})
+    with TestClient(server, "--timeout", "60000") as client:
+        assert client.get(PATH).json()["outputs"] == [{"name": "y", "datatype": "FP32", "shape": [-1, 2]}]
+        assert infer(client.post, np.float32([[1, 2]] * 9))["y"].tolist() == [[-1, -2]] * 9
+
+
+@pytest.mark.slow
+def test_a_manifest_serves_an_onnx_file_without_code(tmp_path: Path) -> None:
+    write_onnx(tmp_path / "a.onnx")
+    stage = {"name": "m", "worker": "mosec.workers:Onnx", "model_files": [{"path": "a.onnx"}]}
+    manifest = {"pipeline": "m", "source": tmp_path, "stages": [stage], "timeout": "60s"}
+    with Cluster() as cluster:
+        cluster.up()
+        with pytest.raises(AssertionError, match="Onnx has TensorMixin"):
+            cluster.deploy(manifest)
+        cluster.deploy(manifest | {"routes": [{"path": PATH, "protocol": "open_inference"}]})
+        body = pack(*describe({"x": np.float32([[1, 2]])}, "flat"))[1]
+        assert fetch(f"{cluster.url}{PATH}/infer", body).json()["outputs"][0]["data"] == [-1, -2]
+
+
+def test_the_onnx_worker_selects_its_file_and_threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(FileNotFoundError, match="model_files"):
+        Onnx()
+    write_onnx(tmp_path / "a.onnx")
+    write_onnx(tmp_path / "b.onnx", rows=1)
+    monkeypatch.setenv("MOSEC_MODEL_DIR", str(tmp_path))
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    with pytest.raises(FileNotFoundError, match=r"found \['a.onnx', 'b.onnx'\]"):
+        Onnx()
+    with pytest.raises(ValueError, match="CPUExecutionProvider"):
+        Onnx("a.onnx", ["cuda"])
+    worker = Onnx("b.onnx")
+    assert worker._session.get_session_options().intra_op_num_threads == 1
+    assert Signature(worker).inputs["x"].shape == [1, 2]
+    worker.max_batch_size = 2
+    with pytest.raises(TypeError, match="remove max_batch_size"):
+        Signature(worker)
+
+
+def test_the_onnx_worker_passes_texts(tmp_path: Path) -> None:
+    worker = Onnx(write_onnx(tmp_path / "a.onnx", "Identity", STRING))
+    assert worker.forward({"x": np.array([[b"", "é".encode()]], object)})["y"].tolist() == [["", "é"]]
+    with pytest.raises(ClientError, match="UTF-8"):
+        worker.forward({"x": np.array([[b"", b"\xff"]], object)})
