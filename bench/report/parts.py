@@ -63,6 +63,12 @@ PARTS = {
         "--rounds 1 --seconds 3",
         smoke=f"--patterns chain {_ONCE}",
     ),
+    "fine-tunes": Part(
+        "{models}/bin/python bench/fine_tunes/compare.py",
+        240,
+        "--rounds 2 --seconds 6",
+        smoke="--clients 8 --rounds 1 --seconds 3 --warm-up 0",
+    ),
     "overload": Part(
         "{models}/bin/python bench/overload/peers.py {wheel} --picture {picture}",
         720,
