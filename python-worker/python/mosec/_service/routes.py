@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from mosec import _native
 from mosec._engines.engine import Engine
 from mosec._options import settings
 from mosec._options.stage import seconds
@@ -40,6 +41,8 @@ class Routes:
         self._public: set[Route] = set()
         #: `JobSpec` of each route that accepts jobs.
         self.jobs: dict[Route, dict[str, Any]] = {}
+        #: The protocol of each path that has one.
+        self.protocols: dict[str, str] = {}
         #: In ms. Zero if the route has no timeout of its own.
         self._timeouts: dict[Route, int] = {}
         #: `strip` of each route with an engine.
@@ -132,6 +135,17 @@ class Routes:
             if (known := self.jobs.get(route)) and spec and known != spec:
                 raise ValueError(f"route {route.path!r} has other settings for `jobs` than {jobs}: list them once")
             self.jobs[route] = known or spec
+
+    def set_protocol(self, paths: list[str], protocol: str | None) -> None:
+        """`validate` in crates/types/src/spec checks the routes later."""
+        if protocol is None:
+            return
+        if not paths:
+            raise ValueError("`protocol` is a setting of a route, but the stage has `route=None`: remove it")
+        try:
+            self.protocols |= dict.fromkeys(paths, _native.parse_choice(str(protocol), ("open_inference",)))
+        except ValueError as error:
+            raise ValueError(f"route {paths[0]!r}: {error} as `protocol`, found {protocol!r}") from None
 
     def register_jobs(self, jobs: Sequence[str] | Mapping[str, bool | settings.Jobs]) -> None:
         """`jobs`: routes of `register`."""
@@ -241,12 +255,15 @@ class Routes:
     def _route_spec(self, route: Route) -> dict[str, Any]:
         fields = {"path": route.path, "models": list(route.models), "public": route in self._public}
         fields["timeout"] = self._timeouts.get(route)
+        fields["protocol"] = self.protocols.get(route.path)
         jobs = {"jobs": self.jobs[route]} if route in self.jobs else {}
         return {name: value for name, value in fields.items() if value} | jobs
 
     def _methods_spec(self, route: Route) -> dict[str, Any]:
         if route in self._methods:
             return {"methods": self._methods[route]}
+        if route.path in self.protocols:
+            return {}
         # If a route lists its methods, requests without a body also reach the worker, which validates them.
         first = self.workers[route][0]
         return {} if typed.request_type(first.worker, first.max_batch_size > 1) is None else {"methods": ["POST"]}
