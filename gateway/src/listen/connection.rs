@@ -35,6 +35,8 @@ const BUFFER_BYTES: usize = 64 * 1024;
 const MAX_HEAD_BYTES: u32 = 64 * 1024;
 /// Maximum number of requests in progress on one HTTP/2 connection. This is hyper's default.
 const MAX_STREAMS: u32 = 200;
+/// With the default of 16 KiB, each frame of a large tensor costs a system call. A frame must arrive within `body_idle_timeout`.
+const TENSOR_FRAME_BYTES: u32 = 256 * 1024;
 /// Interval and timeout of the pings that detect broken HTTP/2 connections.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
@@ -57,7 +59,10 @@ pub(super) async fn serve_connection(
         let request = Inbound::new(head, RequestBody::Arriving(body), Origin::client(client));
         respond(shared.clone(), ActiveRequest::new(&idle), request)
     });
-    let builder = http_builder(&shared.config);
+    let mut builder = http_builder(&shared.config);
+    if !shared.router.routes.load().tensors.by_name.is_empty() {
+        builder.http2().max_frame_size(TENSOR_FRAME_BYTES);
+    }
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     tokio::pin!(connection);
     // Each request wakes this task several times. The set polls the timer and the token only when they have woken it.

@@ -155,7 +155,7 @@ fn describe_routes(pipeline: &PipelineSpec) -> Map<String, Value> {
             }
             (method.to_ascii_lowercase(), operation)
         });
-        (route.path.clone(), Value::Object(operations.collect()))
+        (route.request_path(), Value::Object(operations.collect()))
     });
     Map::from_iter([("paths".into(), Value::Object(paths.collect()))])
 }

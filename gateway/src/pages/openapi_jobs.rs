@@ -23,7 +23,7 @@ pub(super) fn describe_jobs<'a>(text: String, pipelines: impl Iterator<Item = &'
         return text;
     };
     for route in routes {
-        let Some(Value::Object(item)) = paths.get_mut(&route.path) else {
+        let Some(Value::Object(item)) = paths.get_mut(&route.request_path()) else {
             continue;
         };
         if let Some(Value::Object(post)) = item.get_mut("post") {

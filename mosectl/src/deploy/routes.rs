@@ -202,8 +202,10 @@ fn rename_in_openapi(text: &str, old: &str, new: &str) -> Option<String> {
     let read = |text: &str| serde_json::from_str::<IndexMap<String, Box<RawValue>>>(text).ok();
     let mut document = read(text)?;
     let mut paths = read(document.get("paths")?.get())?;
-    let operations = paths.shift_remove(old)?;
-    paths.insert(new.to_owned(), operations);
+    // A route with tensors is described below its path.
+    let take = |end: &'static str| Some((end, paths.shift_remove(&format!("{old}{end}"))?));
+    let (end, operations) = ["", "/infer"].into_iter().find_map(take)?;
+    paths.insert(format!("{new}{end}"), operations);
     document.insert("paths".into(), to_raw_value(&paths).ok()?);
     serde_json::to_string(&document).ok()
 }

@@ -66,9 +66,6 @@ struct WorkerSpec<'a> {
     is_first_stage: bool,
     /// Whether every route begins with the stage, so that no request can succeed without it.
     gets_all_requests: bool,
-    /// The protocol of a route that begins with the stage.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    protocol: Option<mosec_types::spec::Protocol>,
     /// Whether another stage calls this one.
     is_called: bool,
     replica: ReplicaId,
@@ -124,9 +121,6 @@ pub(crate) fn worker_spec(
         stage: &stage,
         is_first_stage: routes.iter().any(|route| route.first() == Some(index)),
         gets_all_requests: routes.iter().all(|route| route.first() == Some(index)),
-        protocol: routes
-            .iter()
-            .find_map(|route| route.protocol.filter(|_| route.first() == Some(index))),
         is_called: replica.pool.spec.is_called(index),
         replica: replica.id,
         forward_grace: replica.agent.config.forward_grace.as_millis(),
