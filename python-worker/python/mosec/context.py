@@ -19,6 +19,9 @@ _paths: Sequence[str] = ()
 class RequestState:
     """Same as `_native.RequestState`, for requests with a connection. The defaults are those of an example."""
 
+    #: Limits calls even while the request has no deadline.
+    max_call_seconds = math.inf
+
     def __init__(self, number: int = 0, header_lines: bytes = b"", flags: int = 0) -> None:
         self._flags = flags
         self.number = number

@@ -21,13 +21,13 @@ from mosec._responses.complete import mime_of
 from mosec._user_code import callees, init_args, source
 from mosec.args import Options
 from mosec.env import duration
-from mosec.worker import SSEWorker, StepWorker, Worker, header_names, is_async, yields
+from mosec.worker import SSEWorker, StepWorker, WebSocketWorker, Worker, header_names, is_async, yields
 
 _START_METHODS = ("fork", "spawn")
 _BATCHING = ("window", "adaptive")
 _WAIT_UNIT = 'max_wait_time is in whole milliseconds: for 0.05 seconds, write 50 or "50ms"'
 _TIMEOUT_UNIT = 'timeout is a number of seconds, or a text with a unit such as "500ms"'
-# Default of `max_concurrency` for a stage with `calls`, which mostly waits.
+# Default of `max_concurrency` for a stage with `calls` or WebSockets, which mostly waits.
 _CALLER_CONCURRENCY = 64
 # One counter for the whole process, so that stage names are unique across routes.
 _stage_numbers = itertools.count(1)
@@ -107,7 +107,7 @@ class Runtime:
         if self.calls:
             callees.check_caller(worker, self.max_batch_size)
         if self.max_concurrency is CONCURRENCY_NOT_SET:
-            self.max_concurrency = _CALLER_CONCURRENCY if self.calls else 1
+            self.max_concurrency = _CALLER_CONCURRENCY if self.calls or issubclass(worker, WebSocketWorker) else 1
         require_concurrency(worker, self.max_batch_size, self.max_concurrency)
         if self.start_timeout is not None:
             self.start_timeout = checks.seconds("start_timeout", self.start_timeout)
@@ -194,6 +194,10 @@ def require_concurrency(worker: type[Worker], max_batch_size: int, max_concurren
                 not (inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method)),
                 f"{worker.__name__}.{name} cannot be `async def`: the methods of a StepWorker are synchronous",
             )
+    if issubclass(worker, WebSocketWorker):
+        start = f"{worker.__name__} is a WebSocketWorker"
+        require(is_async(worker), f"{start}: define its `forward` with `async def`")
+        require(max_batch_size == 1, f"{start}: set max_batch_size on a stage in its `calls` instead")
     require(max_concurrency == 1 or is_async(worker), "max_concurrency above 1 needs an `async def forward`")
     if yields(worker) or max_concurrency > 1:
         if worker._mosec_reply is not None:

@@ -212,9 +212,26 @@ class StepWorker(Worker):
         return True
 
 
+class WebSocketWorker(Worker):
+    """A worker whose clients connect with a WebSocket. Must be the only stage of its route, and needs `wsproto`."""
+
+    #: The worker selects the first of these that the client offers.
+    subprotocols: Sequence[str] = ["realtime"]
+    #: Time without a message in either direction after which a connection closes. Seconds, or a text such as "1h".
+    max_silence: float | str = 600
+
+    @abstractmethod
+    def forward(self, messages: Any) -> Any:
+        """Serves one connection, and is cancelled when its client leaves. Define it with `async def`.
+
+        `messages`: an async iterator of `bytes` and `str`. Yield these types to send a message, or other values to send
+        JSON. The first read or yield accepts the connection. Before that, an `HTTPError` is an ordinary response.
+        """
+
+
 def yields(worker: type[Worker]) -> bool:
     """Returns whether `forward` yields the parts of its response, or a mixin turns its result into parts."""
-    if worker._mosec_reply is not None and not issubclass(worker, StepWorker):
+    if issubclass(worker, WebSocketWorker) or (worker._mosec_reply is not None and not issubclass(worker, StepWorker)):
         return True
     return _forward_is(worker, inspect.isgeneratorfunction) or _forward_is(worker, inspect.isasyncgenfunction)
 
