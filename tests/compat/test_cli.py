@@ -54,6 +54,7 @@ KEYWORD_PARAMETERS += ["delivery=None", "max_wait=None", "preload=None", "affini
                 "Secret",
                 "StepWorker",
                 "Upload",
+                "WebSocketWorker",
                 "batch_key",
             )
         ),
