@@ -120,7 +120,12 @@ def test_random_requests_have_the_same_results(address, triton, model, encoding)
         ours, theirs = (send(at, model, arrays, outputs, seed) for at in (address, getattr(triton, encoding[:4])))
         for name in outputs or names:
             assert exact(ours.as_numpy(name)) == exact(arrays[f"x{name[1:]}"][..., ::-1]), f"seed {seed}, {name}"
-        assert describe(ours) == describe(theirs), f"seed {seed}"
+        found, expected = describe(ours), describe(theirs)
+        if "json" in encoding and "y_FP64" in expected:
+            # Triton's parser of JSON changes the last bits. Our values are exact, as checked above.
+            np.testing.assert_array_max_ulp(ours.as_numpy("y_FP64"), theirs.as_numpy("y_FP64"), 4)
+            assert found.pop("y_FP64")[:2] == expected.pop("y_FP64")[:2]
+        assert found == expected, f"seed {seed}"
 
 
 @pytest.mark.parametrize("model", BATCH_SIZES)
