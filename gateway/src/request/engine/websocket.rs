@@ -65,11 +65,17 @@ pub(super) async fn connect(shared: &Shared, client: OnUpgrade, worker: OnUpgrad
     let (mut from_client, mut to_client) = split(TokioIo::new(client));
     let (from_worker, to_worker) = split(TokioIo::new(worker));
     let mut frames = Frames::default();
+    let client_left = async {
+        // If the worker no longer reads, its last frames may still be on their way.
+        if copy(&mut from_client, to_worker, || ()).await.is_err() {
+            let _ = copy(&mut from_client, sink(), || ()).await;
+        }
+    };
     let is_lost = tokio::select! {
-        // A lost node fails both directions, and only the first one shows that the client is not the cause.
+        // A client leaves as soon as it has the close frame, but the trailer must still be read.
         biased;
         result = pass_frames(shared, from_worker, &mut to_client, &mut frames, &mut exchange) => result.unwrap_or(false),
-        _ = copy(&mut from_client, to_worker, || ()) => false,
+        () = client_left => false,
     };
     match frames.status() {
         Some(status @ 400..) => exchange.fail_with_status(status),

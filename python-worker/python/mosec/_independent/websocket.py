@@ -114,7 +114,9 @@ class WebSocket(Exchange, asyncio.Protocol):
         self._message_at = 0.0
         self._timer.cancel()
         self._transport: Any = writer.transport
+        self._transport.pause_reading()
         self._transport.set_protocol(self)
+        self._transport.resume_reading()  # also repeats a disconnect that has already arrived
 
     def __aiter__(self) -> Self:
         return self
