@@ -21,6 +21,8 @@ SHAPES = {
     "fixed": Overload("sleep"),
     "varying": Overload("sleep", varies=True, clients=12),
     "batches": Overload("batches", clients=64),
+    "few-tenants": Overload("few-tenants", clients=96),
+    "many-tenants": Overload("many-tenants"),
     "slow": Overload("slow", clients=4),
     "slow-batches": Overload("slow-batches", clients=8),
     "stages": Overload("stages"),
@@ -34,6 +36,7 @@ SHAPES = {
     "keys": Flood("sleep"),
     "keys-stages": Flood("stages"),
     "keys-loop": Flood("loop"),
+    "keys-tenants": Flood("many-tenants"),
     "keys-full": Flood("short-queue"),
     "failing": Failing("failing"),
 }

@@ -2,10 +2,12 @@
 
 import asyncio
 import os
+import random
 import time
 from collections.abc import Iterator
 from typing import Any
 
+import mosec
 from mosec import Handle, Runtime, Server, Worker
 
 REPLICAS = 2
@@ -32,6 +34,19 @@ class Batch(Worker):
 class SlowBatch(Worker):
     def forward(self, items: list[Item]) -> list[Item]:
         time.sleep(0.8)
+        return items
+
+
+class Tenants(Worker):
+    def __init__(self, count: int) -> None:
+        self.count = count
+
+    @getattr(mosec, "batch_key", lambda method: method)  # the other shapes also run with release 0.3.0
+    def tenant(self, item: Item) -> int:
+        return random.Random(item["number"]).randrange(self.count)
+
+    def forward(self, items: list[Item]) -> list[Item]:
+        time.sleep(SECONDS + 0.01 * len(items))
         return items
 
 
@@ -76,6 +91,9 @@ def create_server(shape: str) -> Server:
             server.append_worker(Batch, num=REPLICAS, max_batch_size=8)
         case "slow-batches":
             server.append_worker(SlowBatch, max_batch_size=4)
+        case "few-tenants" | "many-tenants":
+            count = 6 if shape == "few-tenants" else 1000
+            server.append_worker(Tenants, num=REPLICAS, max_batch_size=8, args={"count": count})
         case "stages":
             for share in (0.25, 0.5, 1):
                 server.append_worker(Sleep, num=REPLICAS, args={"seconds": share * SECONDS})
