@@ -1,7 +1,7 @@
 //! Keeps a limited deployer from receiving the requests of other pipelines.
 //!
-//! The state only rejects equal paths. Gateways also prefer a path to an engine above it, and an encoded path to its
-//! decoded form. Either would give the deployer the requests of others, with their API keys.
+//! The state only rejects equal paths. Gateways also prefer a path to an engine or a protocol above it, and an encoded
+//! path to its decoded form. Either would give the deployer the requests of others, with their API keys.
 
 use mosec_types::spec::{MODELS_PATH, RESERVED_PATHS, contains_path};
 use mosec_types::{PipelineSpec, RouteSpec, Scope};
@@ -10,11 +10,16 @@ use tonic::Status;
 
 use crate::state::Model;
 
+/// Pages that gateways have while some route has a protocol. Its clients send their keys there, too.
+const PROTOCOL_PAGES: [&str; 4] = ["/v2", "/v2/", "/v2/health/live", "/v2/health/ready"];
+
 /// The paths that a route gets.
 struct Paths {
     decoded: String,
     /// Whether the route also gets the paths below its own.
     is_engine: bool,
+    /// Whether the route gets some of these, such as `/infer`.
+    has_protocol: bool,
     /// Whether the route gets only the requests for its models.
     has_models: bool,
 }
@@ -25,12 +30,13 @@ impl Paths {
         Self {
             decoded: percent_decode_str(&route.path).decode_utf8_lossy().into_owned(),
             is_engine: stages.any(|stage| stage.engine.is_some()),
+            has_protocol: route.protocol.is_some(),
             has_models: !route.models.is_empty(),
         }
     }
 
     fn contain(&self, path: &str) -> bool {
-        self.decoded == path || (self.is_engine && contains_path(&self.decoded, path))
+        self.decoded == path || ((self.is_engine || self.has_protocol) && contains_path(&self.decoded, path))
     }
 
     fn overlap(&self, other: &Self) -> bool {
@@ -38,9 +44,15 @@ impl Paths {
             && (self.contain(&other.decoded) || other.contain(&self.decoded))
     }
 
+    fn hide_pages_of(&self, other: &Self) -> bool {
+        other.has_protocol && PROTOCOL_PAGES.iter().any(|page| self.contain(page))
+    }
+
     /// Returns whether this route gets more kinds of requests than the `old` one of the same path.
     fn exceed(&self, old: &Self) -> bool {
-        (self.is_engine && !old.is_engine) || (old.has_models && !self.has_models)
+        (self.is_engine && !old.is_engine)
+            || (self.has_protocol && !old.has_protocol)
+            || (old.has_models && !self.has_models)
     }
 }
 
@@ -72,7 +84,9 @@ pub(crate) fn check(scope: &Scope, model: &Model, spec: &PipelineSpec) -> Result
         if current.iter().any(is_kept) {
             continue;
         }
-        let taken = foreign.iter().find(|(_, other)| paths.overlap(other));
+        let taken = foreign
+            .iter()
+            .find(|(_, other)| paths.overlap(other) || paths.hide_pages_of(other));
         let page = || RESERVED_PATHS.iter().copied().find(|page| paths.contain(page));
         let list = contains_path(MODELS_PATH, &paths.decoded).then_some(MODELS_PATH);
         if let Some(other) = taken.map(|(other, _)| other.as_str()).or_else(page).or(list) {
@@ -89,13 +103,13 @@ pub(crate) fn check(scope: &Scope, model: &Model, spec: &PipelineSpec) -> Result
 #[cfg(test)]
 mod tests {
     use mosec_types::StageSpec;
-    use mosec_types::spec::EngineSpec;
+    use mosec_types::spec::{EngineSpec, Protocol};
     use mosec_types::topology::Phase;
 
     use super::*;
     use crate::fixtures::{model, pipeline, rollout, stage};
 
-    /// Returns a pipeline with one route. A `+` at its end stands for an engine. Models follow after spaces.
+    /// Returns a pipeline with one route. A `+` at its end stands for an engine, and a `*` for a protocol. Models follow after spaces.
     fn spec(name: &str, route: &str) -> PipelineSpec {
         let mut words = route.split(' ');
         let route = words.next().unwrap();
@@ -104,7 +118,8 @@ mod tests {
             false => stage("A", 1),
         };
         let mut spec = pipeline(name, vec![stage]);
-        spec.routes[0].path = route.trim_end_matches('+').into();
+        spec.routes[0].path = route.trim_end_matches(['+', '*']).into();
+        spec.routes[0].protocol = route.ends_with('*').then_some(Protocol::OpenInference);
         spec.routes[0].models = words.map(Into::into).collect();
         spec
     }
@@ -141,6 +156,12 @@ mod tests {
             ("/v1+ a", "/v1/chat a", false),
             ("/v1+ a", "/v1/chat", false),
             ("/v1+", "/v1/chat b", false),
+            ("/v2/models/a*", "/v2/models/a/infer", false),
+            ("/v2/models/a*", "/v2/models/a/versions/1/infer b", false),
+            ("/v2/models/a*", "/v2/health/ready", false),
+            ("/v2/models/a/versions+", "/v2/models/a*", false),
+            ("/v2/models/a*", "/v2/models/ab*", true),
+            ("/v2/models/a*", "/v2/rerank", true),
         ] {
             for phase in [Phase::Starting, Phase::Canary, Phase::Serving] {
                 assert_eq!(
@@ -157,6 +178,13 @@ mod tests {
         let running = [("other", "/v1+ a"), ("own", "/v1/chat b")];
         assert!(is_allowed(&running, &Phase::Serving, "/v1/chat c"));
         assert!(!is_allowed(&running, &Phase::Serving, "/v1/chat"));
+    }
+
+    #[test]
+    fn a_route_below_another_pipeline_cannot_add_a_protocol() {
+        let running = [("other", "/v2+"), ("own", "/v2/models/a")];
+        assert!(is_allowed(&running, &Phase::Serving, "/v2/models/a"));
+        assert!(!is_allowed(&running, &Phase::Serving, "/v2/models/a*"));
     }
 
     #[test]
