@@ -141,9 +141,12 @@ impl Call<'_> {
     /// Returns the limit for a message whose model is not known yet, unless the client may use no model.
     fn limit_for_client(&self) -> Result<u64, Refusal> {
         let table = self.shared.router.routes.load();
-        if !table.tensors.has_open_route
+        if table.tensors.max_open_bytes != Some(table.tensors.max_request_bytes)
             && let Err(rejection) = self.shared.keys.identify(&self.request.head.headers)
         {
+            if let Some(limit) = table.tensors.max_open_bytes {
+                return Ok(limit);
+            }
             access_log::record(|line| line.error = Some(rejection.name()));
             return Err(Refusal(Box::new(key_rejection::to_response(
                 rejection,

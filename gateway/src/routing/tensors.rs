@@ -46,7 +46,8 @@ pub(crate) struct TensorRoutes {
     pub(crate) by_name: HashMap<String, PathRoutes>,
     /// The highest limit of any route. It applies to a gRPC message until its model is known.
     pub(crate) max_request_bytes: u64,
-    pub(crate) has_open_route: bool,
+    /// The same for a client without a key. `None` if all routes need one.
+    pub(crate) max_open_bytes: Option<u64>,
 }
 
 impl TensorRoutes {
@@ -60,7 +61,9 @@ impl TensorRoutes {
         {
             self.by_name.entry(name.into()).or_default().add(weighted.clone());
             self.max_request_bytes = self.max_request_bytes.max(route.pipeline.max_request_bytes);
-            self.has_open_route |= !route.requires_key;
+            if !route.requires_key {
+                self.max_open_bytes = self.max_open_bytes.max(Some(route.pipeline.max_request_bytes));
+            }
         }
     }
 
