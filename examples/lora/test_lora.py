@@ -82,6 +82,6 @@ def test_concurrent_tenants_get_their_own_results_and_errors(serve, mode, adapte
 @pytest.mark.long
 def test_a_key_opens_only_the_adapter_with_its_name(serve, adapters):
     key = "a-key-for-the-tests"
-    env = {"LORA_ADAPTERS": adapters, "MOSEC_KEYS": f"{key} name=acme"}
+    env = {"LORA_ADAPTERS": adapters, "MOSEC_KEYS": f"{key} name=acme_2"}
     with serve(HERE / "server.py", "standalone", env=env) as service:
         assert [classify(service._replace(key=key), tenant, "a").status for tenant in TENANTS] == [200, 403, 403]
