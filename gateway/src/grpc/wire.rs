@@ -145,7 +145,7 @@ pub(crate) fn to_status(response: HttpResponse) -> HttpResponse {
         408 | 504 => Code::DeadlineExceeded,
         413 | 429 | 507 => Code::ResourceExhausted,
         405 | 415 | 501 => Code::Unimplemented,
-        400..500 => Code::InvalidArgument,
+        400..=499 => Code::InvalidArgument,
         // Clients repeat a call after `UNAVAILABLE`.
         503 if head.headers.contains_key(X_SHOULD_RETRY) => Code::Aborted,
         502 | 503 => Code::Unavailable,

@@ -23,7 +23,7 @@ pub(super) fn describe_keys<'a>(text: String, pipelines: impl Iterator<Item = &'
     for route in routes {
         let item = document
             .get_mut("paths")
-            .and_then(|paths| paths.get_mut(&route.request_path()));
+            .and_then(|paths| paths.get_mut(route.request_path()));
         let fields = item
             .and_then(Value::as_object_mut)
             .into_iter()
