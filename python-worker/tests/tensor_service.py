@@ -24,6 +24,21 @@ class Caller(Worker):
         return await self.scale({"x": np.float32(rows)})
 
 
+class Ensemble(TensorMixin, Worker):
+    def __init__(self, scale):
+        self.inputs, self.outputs = {"x": ("BYTES", [-1])}, {"y": ("FP32", [-1, 1])}
+        self.scale, self.example = scale, {"x": ["a"]}
+
+    async def forward(self, tensors, ctx):
+        scaled = await self.scale({"x": np.float32([[len(text)] for text in tensors["x"]])})
+        return {"y": scaled["x"] + ctx.parameters.get("offset", 0)}
+
+
+class Outer(Ensemble):
+    async def forward(self, tensors):
+        return await self.scale(tensors)
+
+
 class Plain(Worker):
     def forward(self, data):
         return data

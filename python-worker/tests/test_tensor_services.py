@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from kit import Cluster, Sandbox, fetch
 from tensor_bodies import HEADER, describe, pack, read
-from tensor_service import Caller, Plain, Scale
+from tensor_service import Caller, Ensemble, Outer, Plain, Scale
 
 from mosec import ClientError, Server
 from mosec._tensors.signature import Signature
@@ -29,7 +29,7 @@ def write_onnx(path: Path, operator: str = "Neg", element: int = FLOAT, rows: in
 
     shape = field(1, field(1 if isinstance(rows, int) else 2, rows)) + field(1, field(1, 2))
     kind = field(2, field(1, field(1, element) + field(2, shape)))
-    node = field(1, b"x") + field(2, b"y") + field(4, operator.encode())
+    node = field(1, b"x") * (2 if operator == "MatMul" else 1) + field(2, b"y") + field(4, operator.encode())
     graph = field(1, node) + field(2, b"g") + field(11, field(1, b"x") + kind) + field(12, field(1, b"y") + kind)
     path.write_bytes(field(1, 8) + field(7, graph) + field(8, field(2, 17)))
     return str(path)
@@ -61,6 +61,24 @@ def test_clients_callers_and_jobs_share_a_stage() -> None:
         wrong = client.post("/call", json=[1])
         assert wrong.status_code == 400 and "add the axis of rows" in wrong.text
         assert "post" in client.get("/openapi/metadata.json").json()["paths"][f"{PATH}/infer"]
+
+
+def test_a_worker_with_tensors_calls_other_stages() -> None:
+    server, texts = Server(), np.array([b"a", b"abc"], object)
+    scale = server.append_worker(Scale, route=None, max_batch_size=4)
+    inner = server.append_worker(Ensemble, route=PATH, protocol="open_inference", calls={"scale": scale}, jobs=True)
+    server.append_worker(Outer, route="/v2/models/outer", protocol="open_inference", calls={"scale": inner})
+    with TestClient(server, "--timeout", "60000") as client:
+        for send in (client.post, client.run_job):
+            assert infer(send, texts, offset=1)["y"].tolist() == [[3], [7]]
+        response = client.post(
+            "/v2/models/outer/infer", content=pack(*describe({"x": texts}, "flat", id="a"))[1]
+        ).json()
+        assert (response["id"], response["model_name"], response["outputs"][0]["data"]) == ("a", "outer", [2, 6])
+        assert client.get(PATH).json()["inputs"] == [{"name": "x", "datatype": "BYTES", "shape": [-1]}]
+        assert client.get(f"{PATH}/config").json()["max_batch_size"] == 0
+        wrong = client.post(f"{PATH}/infer", json={"inputs": []})
+        assert wrong.status_code == 400 and "input 'x' is missing" in wrong.json()["error"]
 
 
 def test_a_dry_run_uses_the_example() -> None:
@@ -96,7 +114,7 @@ def test_a_manifest_serves_an_onnx_file_without_code(tmp_path: Path) -> None:
             cluster.deploy(manifest)
         cluster.deploy(manifest | {"routes": [{"path": PATH, "protocol": "open_inference"}]})
         body = pack(*describe({"x": np.float32([[1, 2]])}, "flat"))[1]
-        assert fetch(f"{cluster.url}{PATH}/infer", body).json()["outputs"][0]["data"] == [-1, -2]
+        assert read(fetch(f"{cluster.url}{PATH}/infer", body).body, None)[1]["y"].tolist() == [[-1, -2]]
 
 
 def test_the_onnx_worker_selects_its_file_and_threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -116,6 +134,16 @@ def test_the_onnx_worker_selects_its_file_and_threads(tmp_path: Path, monkeypatc
     worker.max_batch_size = 2
     with pytest.raises(TypeError, match="remove max_batch_size"):
         Signature(worker)
+
+
+def test_a_subclass_of_the_onnx_worker_gets_the_outputs_of_the_file(tmp_path: Path) -> None:
+    subclass = type("Pooled", (Onnx,), {"outputs": {"sum": ("FP32", [-1])}})
+    assert subclass(write_onnx(tmp_path / "a.onnx")).forward({"x": np.float32([[1, 2]])})["y"].tolist() == [[-1, -2]]
+
+
+def test_a_shape_that_an_onnx_operator_rejects_is_an_error_of_the_client(tmp_path: Path) -> None:
+    with pytest.raises(ClientError, match=r"\[3, 2\]"):
+        Onnx(write_onnx(tmp_path / "a.onnx", "MatMul")).forward({"x": np.ones((3, 2), np.float32)})
 
 
 def test_the_onnx_worker_passes_texts(tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """Workers that serve a model file without code. A manifest names one as `worker: mosec.workers:Onnx`."""
 
 import os
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,10 @@ __all__ = ["Onnx"]
 
 _TYPES = {"bool": "BOOL", "float16": "FP16", "float": "FP32", "double": "FP64", "string": "BYTES"}
 _TYPES |= {f"{kind}{bits}": f"{kind.upper()}{bits}" for kind in ("int", "uint") for bits in (8, 16, 32, 64)}
+# ONNX Runtime has no type of error for shapes that an operator rejects, such as those of a text that is too long.
+_BAD_INPUT = re.compile(
+    r": INVALID_ARGUMENT :| broadcast |cannot be reshaped|(dimension|shape) mismatch", re.IGNORECASE
+)
 
 
 class Onnx(TensorMixin, Worker):
@@ -37,16 +42,21 @@ class Onnx(TensorMixin, Worker):
         # Idle threads would take the processors from the gateway and from other stages.
         options.add_session_config_entry("session.force_spinning_stop", "1")
         self._session = onnxruntime.InferenceSession(_find_file(file), options, providers or usual)
-        self._invalid_argument = onnxruntime.capi.onnxruntime_pybind11_state.InvalidArgument
         self.inputs = self.inputs or dict(map(_declare, self._session.get_inputs()))
         self.outputs = self.outputs or dict(map(_declare, self._session.get_outputs()))
+        self._names = [output.name for output in self._session.get_outputs()]
+        self.zero_copy = self.zero_copy or type(self).forward is Onnx.forward
 
     def forward(self, data: Any) -> Any:
+        """Takes all inputs of the file, and returns all its outputs. A subclass can add steps around it."""
         inputs = {name: _to_texts(name, array) if array.dtype.hasobject else array for name, array in data.items()}
         try:
-            return dict(zip(self.outputs, self._session.run(list(self.outputs), inputs), strict=True))
-        except self._invalid_argument as error:  # such as a token that the model does not have
-            raise ClientError(error) from None
+            return dict(zip(self._names, self._session.run(self._names, inputs), strict=True))
+        except Exception as error:
+            if not _BAD_INPUT.search(str(error)):
+                raise
+            shapes = {name: list(array.shape) for name, array in data.items()}
+            raise ClientError(f"the model rejects the inputs with the shapes {shapes}: {error}") from None
 
 
 def _find_file(file: str | None) -> str:

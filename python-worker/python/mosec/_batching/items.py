@@ -9,7 +9,7 @@ from typing import Any
 from mosec._batching.keys import method_names
 from mosec.errors import ValidationError
 from mosec.log import internal_logger
-from mosec.worker import Worker, has_tensors, splits
+from mosec.worker import Worker, has_tensors, sends_parts, splits
 
 
 def needs_groups(worker: Worker) -> bool:
@@ -26,9 +26,8 @@ def needs_groups(worker: Worker) -> bool:
 
 def reject_groups(worker: type[Worker]) -> None:
     """Raises an error if a worker whose requests run independently has settings that only batches use."""
-    if has_tensors(worker):
-        problem = f"{worker.__qualname__} has TensorMixin, so it cannot use steps, `yield`, max_concurrency or calls"
-        raise TypeError(f"{problem}: move them to another stage, which calls this one")
+    if has_tensors(worker) and sends_parts(worker):
+        raise TypeError(f"{worker.__qualname__} has TensorMixin, which has no streams: return a dict from `forward`")
     if (keys := method_names(worker)) or splits(worker) or worker.max_batch_cost is not None:
         name = f"{keys[0]} with @batch_key" if keys else "split_request" if splits(worker) else "max_batch_cost"
         raise TypeError(

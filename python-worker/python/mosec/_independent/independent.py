@@ -17,7 +17,7 @@ from mosec._process.signals import install_signal_handlers
 from mosec._user_code.callees import check_caller
 from mosec.log import internal_logger
 from mosec.runtime import require_concurrency
-from mosec.worker import StepWorker, WebSocketWorker, Worker, is_async, worker_label
+from mosec.worker import StepWorker, WebSocketWorker, Worker, has_tensors, is_async, worker_label
 
 # Default of `--forward-grace`, in ms.
 _FORWARD_GRACE = 10_000
@@ -68,6 +68,10 @@ def _run_async(channel: Any, worker_class: type[Worker], spec: dict[str, Any], s
             loop: ConcurrentLoop = WebSocketLoop(worker, size, limit, spec["max_request_bytes"])
         else:
             loop = loop_class(worker, size, limit)
+        if has_tensors(worker_class):
+            from mosec._independent.tensors import add_codec
+
+            add_codec(loop, worker)
         if size == 1:
             internal_logger().info(
                 "%s other requests wait while `forward` awaits: set `max_concurrency` to serve them at the same time",

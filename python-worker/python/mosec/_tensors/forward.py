@@ -1,16 +1,23 @@
 """Hot path. Joins the rows of requests for `forward`, and gives each request its rows of the outputs."""
 
 import asyncio
+import functools
+import json
 from typing import Any
 
 import numpy as np
 
 from mosec._batching.forward import Forward
-from mosec._tensors.requests import Decoder, Request
+from mosec._modes import dry_run
+from mosec._tensors.requests import LENGTH_HEADER, Decoder, Request
+from mosec._tensors.responses import model_name
 from mosec._tensors.signature import Array, Arrays, Signature, checked_arrays
-from mosec.context import Context
-from mosec.errors import ServerError
+from mosec.context import Context, _parse_headers
+from mosec.errors import ClientError, ServerError
 from mosec.worker import Worker
+
+# With this header, the gateway asks for the configuration instead of the metadata.
+_CONFIG_HEADER = "mosec-model-config"
 
 
 class TensorForward(Forward):
@@ -21,6 +28,16 @@ class TensorForward(Forward):
                 raise TypeError(f"{type(worker).__qualname__}.{name} has no effect with TensorMixin: remove it")
         self.signature = Signature(worker)
         self.decoder = Decoder(self.signature, worker.max_request_items)
+        self._is_dry_run = dry_run.is_on()
+
+    def decode_body(self, flags: int, header_lines: bytes, body: memoryview) -> Request | bytes:
+        """Returns the response if the client asks for a description of the model."""
+        if self._is_dry_run:
+            return self.decoder.from_example(self._worker.deserialize(body))
+        json_bytes, describe = _read_headers(header_lines)
+        if describe:
+            return json.dumps(describe(self.signature, model_name(flags))).encode()
+        return self.decoder.from_body(body, json_bytes or len(body))
 
     def call(self, data: Any, ctx: Any = None) -> Any:
         """Takes a `Request` and returns it with its outputs. If the stage batches, both are lists."""
@@ -32,8 +49,7 @@ class TensorForward(Forward):
                 context._parameters = request.head.parameters
                 of_rows += [context] * request.rows
             ctx = of_rows if self._batching else ctx
-        inputs = {name: self._join([request.arrays[name] for request in requests]) for name in self.signature.inputs}
-        outputs = checked_arrays(self.signature.outputs, super().call(inputs, ctx), ServerError)
+        outputs = checked_arrays(self.signature.outputs, super().call(self.inputs_of(requests), ctx), ServerError)
         return _divide(requests, outputs) if self._batching else (data, outputs)
 
     def warm_up(self, example: Any) -> None:
@@ -41,6 +57,9 @@ class TensorForward(Forward):
             context = Context()
             context._batch_key = self.keys.of(request.arrays, context).value if self.keys.methods else None
             self.call(*(([request], [context]) if self._batching else (request, context)))
+
+    def inputs_of(self, requests: list[Request]) -> Arrays:
+        return {name: self._join([request.arrays[name] for request in requests]) for name in self.signature.inputs}
 
     def _join(self, arrays: list[Array]) -> Array:
         """Makes the only copy of an input. It is aligned, and user code may keep and modify it."""
@@ -51,6 +70,17 @@ class TensorForward(Forward):
         view = arrays[0].view()
         view.flags.writeable = False
         return view
+
+
+@functools.lru_cache(64)
+def _read_headers(lines: bytes) -> tuple[int, Any]:
+    """Returns the length of the JSON or zero, and for a `GET` the method of `Signature` that answers it."""
+    headers = _parse_headers(lines, ("@method", _CONFIG_HEADER, LENGTH_HEADER))
+    if headers.get("@method") == "GET":
+        return 0, Signature.config if _CONFIG_HEADER in headers else Signature.metadata
+    if (text := headers.get(LENGTH_HEADER)) is not None and not (text.isdecimal() and len(text) < 20 and int(text)):
+        raise ClientError(f"expected the length of the request's JSON as {LENGTH_HEADER}, found {text!r:.50}")
+    return int(text or 0), None
 
 
 def _divide(requests: list[Request], outputs: Arrays) -> list[tuple[Request, Arrays]]:

@@ -1,7 +1,5 @@
 """Hot path. Runs a batch directly if its requests fit into one call of `forward`, and otherwise in groups."""
 
-import functools
-import json
 from typing import Any
 
 import numpy as np
@@ -11,18 +9,12 @@ from mosec._batching.batch_loop import BatchLoop, Responses
 from mosec._batching.grouped_batch import GroupedBatches
 from mosec._batching.groups import Item, ItemQueue
 from mosec._batching.open_batches import OpenLimits, OpenRequest
-from mosec._modes import dry_run
 from mosec._responses.failure import FAILURES
 from mosec._tensors.forward import TensorForward
-from mosec._tensors.requests import LENGTH_HEADER, Request
-from mosec._tensors.responses import TensorEncoder, model_name
-from mosec._tensors.signature import Signature
-from mosec.context import _parse_headers
+from mosec._tensors.requests import Request
+from mosec._tensors.responses import TensorEncoder
 from mosec.errors import ClientError, HTTPError, ServerError, ValidationError
 from mosec.worker import INGRESS
-
-# With this header, the gateway asks for the configuration instead of the metadata.
-_CONFIG_HEADER = "mosec-model-config"
 
 
 class _TensorGroups(GroupedBatches):
@@ -63,19 +55,16 @@ class TensorLoop(BatchLoop):
 
     def __init__(self, channel: Any, *arguments: Any) -> None:
         super().__init__(channel, *arguments)
-        self.encoder, self._needs_groups, self._is_dry_run = TensorEncoder(self.worker), True, dry_run.is_on()
+        self.encoder, self._needs_groups = TensorEncoder(self.worker), True
         channel.enable_views()
 
     def decode_for_batch(self, flags: int, data: Any) -> Request | bytes:
-        """Returns the response if the request asks for a description of the model."""
         if type(data) is Request:
             return data
-        if not flags & INGRESS or self._is_dry_run:
+        if not flags & INGRESS:
             return self._forward.decoder.from_arrays(self.decode(flags, data), len(data))
-        json_bytes, describe = _read_headers(self._channel.request_state(self.batch, self.positions[0]).headers())
-        if describe:
-            return json.dumps(describe(self._forward.signature, model_name(flags))).encode()
-        return self._forward.decoder.from_body(data, json_bytes or len(data))
+        lines = self._channel.request_state(self.batch, self.positions[0]).headers()
+        return self._forward.decode_body(flags, lines, data)
 
     def should_halve(self, error: BaseException) -> bool:
         """Also finds the request that `forward` has rejected, because arrays cannot hold an error for one of them."""
@@ -118,14 +107,3 @@ class TensorLoop(BatchLoop):
             else:
                 responses[position] = errors.OK, request
         return responses, len(keys) == 1 and rows <= self.worker.max_batch_size and not (responses or self.keys)
-
-
-@functools.lru_cache(64)
-def _read_headers(lines: bytes) -> tuple[int, Any]:
-    """Returns the length of the JSON or zero, and for a `GET` the method of `Signature` that answers it."""
-    headers = _parse_headers(lines, ("@method", _CONFIG_HEADER, LENGTH_HEADER))
-    if headers.get("@method") == "GET":
-        return 0, Signature.config if _CONFIG_HEADER in headers else Signature.metadata
-    if (text := headers.get(LENGTH_HEADER)) is not None and not (text.isdecimal() and len(text) < 20 and int(text)):
-        raise ClientError(f"expected the length of the request's JSON as {LENGTH_HEADER}, found {text!r:.50}")
-    return int(text or 0), None

@@ -74,6 +74,11 @@ class Decoder:
         head = self._create_head({name: array.shape for name, array in arrays.items()}, {})
         return Request(head, arrays, head.rows, payload_bytes)
 
+    def from_example(self, example: Any) -> Request:
+        request = self.from_arrays(example)
+        request.head.outputs = [(tensor, True) for tensor in self._signature.outputs.values()]
+        return request
+
     def from_body(self, body: memoryview, json_bytes: int) -> Request:
         if json_bytes > len(body):
             raise ClientError(f"expected at most the body's {len(body)} bytes as {LENGTH_HEADER}, found {json_bytes}")
