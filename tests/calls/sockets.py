@@ -1,4 +1,4 @@
-"""A client for the workers of service/live.py."""
+"""A client for the workers of socket_service/live.py."""
 
 import json
 from typing import Any

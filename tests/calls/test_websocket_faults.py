@@ -5,6 +5,7 @@ import json
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ from calls.support import Hold, Pipeline, on_node
 from kit import TIMEOUT, Cluster, wait_until
 from websockets.exceptions import ConnectionClosed
 
+SOURCE = str(Path(__file__).with_name("socket_service"))
 ECHO = {"name": "echo", "worker": "live:Echo"}
 TOTAL = {"name": "total", "worker": "live:Total", "calls": {"add": "add"}}
 SUM = {"name": "add", "worker": "live:Sum", "max_batch_size": 32}
@@ -20,7 +22,7 @@ SUM = {"name": "add", "worker": "live:Sum", "max_batch_size": 32}
 
 def deploy(cluster: Cluster, name: str, *stages: Any, **settings: Any) -> Pipeline:
     pipeline = Pipeline(cluster, name)
-    cluster.deploy(pipeline.manifest(*stages, **settings))
+    cluster.deploy(pipeline.manifest(*stages, source=SOURCE, **settings))
     wait_until(lambda: handshake(pipeline.url) == 101, "a first connection")
     return pipeline
 
@@ -116,7 +118,7 @@ def test_only_1011_fails_a_rollout(shared_cluster: Cluster, command: str, status
     pipeline = deploy(shared_cluster, command, ECHO)
     canary, thresholds = {"weight": "50%", "auto_promote": True}, {"max_error_rate": "10%", "min_requests": 5}
     rollout = {"min_healthy_time": "2s", "canary": canary, "thresholds": thresholds}
-    manifest = pipeline.manifest(ECHO | {"env": {"COMMAND": command}}, rollout=rollout)
+    manifest = pipeline.manifest(ECHO | {"env": {"COMMAND": command}}, source=SOURCE, rollout=rollout)
     with ThreadPoolExecutor() as threads:
         deployed = threads.submit(shared_cluster.deploy, manifest, status=status)
 

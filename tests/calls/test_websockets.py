@@ -11,7 +11,7 @@ from typing import Any
 
 import psutil
 import pytest
-from calls.service.live import Echo, Sum, Total
+from calls.socket_service.live import Echo, Sum, Total
 from calls.sockets import ask, close_code, connect, count, handshake
 from kit import TIMEOUT, Program, Service, fetch, read_metric, wait_until
 from openapi_spec_validator import validate
@@ -42,7 +42,7 @@ if __name__ == "__main__":
 
 @pytest.fixture(scope="module")
 def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    script = Path(__file__).with_name("service") / "live.py"
+    script = Path(__file__).with_name("socket_service") / "live.py"
     flags = ("--max-request-size", MAX_BYTES, "--cors-origins", "https://app.example")
     with Service(tmp_path_factory.mktemp("live"), script, *flags) as service:
         yield service.url
