@@ -40,14 +40,17 @@ def model_file():
 
 
 @pytest.fixture(scope="module")
-def minilm(model_file):
-    """Deploys the manifest unchanged, with a local copy of the hub."""
+def minilm(model_file, tmp_path_factory):
+    """Deploys the manifest with a local copy of the hub, and with the locked packages of this environment."""
+    manifest = re.sub(r"requirements: .*\n", "", (EXAMPLE / "pipeline.yaml").read_text())
+    path = tmp_path_factory.mktemp("minilm") / "pipeline.yaml"
+    path.write_text(manifest)
     with local_hub.Server() as storage, local_hub.Server(storage) as hub:
         hub.repos[REPO] = local_hub.Repo(REPO)
         hub.repos[REPO].commit({FILE: model_file.read_bytes()})
         with Cluster(env={"HF_ENDPOINT": hub.url}) as cluster:
             cluster.up()
-            cluster.deploy(EXAMPLE / "pipeline.yaml")
+            cluster.deploy(path)
             yield cluster.url.removeprefix("http://")
 
 
