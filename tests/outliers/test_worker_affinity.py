@@ -40,9 +40,9 @@ class Site:
             self.cluster = stack.enter_context(Cluster())
             self.cluster.start(agents=2, gateways=2)
 
-    def serve(self, kind: str, args: Any = {}, timeout: int = 60, keys: bool = False, **stage: Any) -> None:
+    def serve(self, kind: str, args: Any = None, timeout: int = 60, keys: bool = False, **stage: Any) -> None:
         stage = {"name": "model", "replicas": 4, "affinity": "header:X-Tenant", **KINDS.get(kind, {}), **stage}
-        stage |= {"args": {"directory": str(self.directory), **args}, "timeout": "60s" if timeout > 4 else timeout}
+        stage |= {"args": {"directory": str(self.directory), **(args or {})}}
         script = self.directory / "code" / "server.py"
         script.parent.mkdir(exist_ok=True)
         script.with_name("tenants.py").write_text((SOURCE / "tenants.py").read_text())
@@ -54,8 +54,9 @@ class Site:
             self.cluster.deploy(script, "--", flag)
             self.urls, self.agents = self.cluster.urls, [self.cluster.agent_url(number) for number in (1, 2)]
         else:
-            env = {"MOSEC_KEYS": ",".join(f"{key} name={name}" for name, key in self.keys.items())} if keys else {}
-            self.urls = self.agents = [self.stack.enter_context(Service(self.directory, script, flag, env=env)).url]
+            (self.directory / "keys").write_text("".join(f"{key} name={name}\n" for name, key in self.keys.items()))
+            flags = [flag, f"--keys-file={self.directory}/keys"] if keys else [flag]
+            self.urls = self.agents = [self.stack.enter_context(Service(self.directory, script, *flags)).url]
         wait_until(lambda: self.metric("ready_workers") == stage["replicas"], "all replicas")
 
     def metric(self, name: str) -> float:
@@ -68,7 +69,7 @@ class Site:
     def ask(self, tenant: str) -> Any:
         response = self.send(tenant)
         assert response.status == 200, response
-        return json.loads(re.findall(rb"{.*}", response.body)[0])
+        return json.loads(re.findall(rb"(?s){.*}", response.body)[0])
 
     def homes(self) -> dict[str, int]:
         return {tenant: self.ask(tenant)["replica"] for tenant in TENANTS}
@@ -160,6 +161,16 @@ def test_a_broken_replica_is_ejected_but_not_that_of_a_broken_tenant(site: Site)
     with Load(*[lambda: site.send(random.choice(TENANTS))] * 4, pause=0.01) as load:
         load.wait_until(lambda: site.metric("failing_workers") == 1, "the ejection")
     assert sum(response.status != 200 for response in run(4, site.send, TENANTS * 3)) <= 3
+
+
+@pytest.mark.parametrize("site", ["script"], indirect=True)
+def test_broken_tenants_that_fail_mixed_batches_eject_no_replica(site: Site) -> None:
+    site.serve("Mixed", replicas=2, max_batch_size=8)
+    clients = [lambda tenants=tenants: site.send(random.choice(tenants)) for tenants in (["bad", "bad-2"], TENANTS)]
+    with Load(*clients * 3, pause=0.005) as load:
+        for _ in range(20):
+            load.wait_for_responses(5)
+            assert site.metric("failing_workers") == 0
 
 
 def rate(site: Site, clients: int, tenants: Sequence[str], warm_up: float = 2) -> float:

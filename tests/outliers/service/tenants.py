@@ -36,14 +36,16 @@ class Single(Worker):
         return self.answer(tenant)
 
 
-class Batches(Single):
-    @batch_key
-    def tenant(self, tenant: Any) -> Any:
-        return tenant
-
+class Mixed(Single):
     def forward(self, tenants: Any) -> Any:
         time.sleep(self.work)
         return [self.answer(tenant) for tenant in tenants]
+
+
+class Batches(Mixed):
+    @batch_key
+    def tenant(self, tenant: Any) -> Any:
+        return tenant
 
 
 class Concurrent(Single):
