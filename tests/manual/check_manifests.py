@@ -33,7 +33,7 @@ def check_yaml(text: str) -> str | None:
         is_complete = {"pipeline", "stages"} <= data.keys()
         text = text if is_complete else json.dumps(_complete(data))
         classes = "".join(_WORKER.format(name) for name in re.findall(r"\bserver:(\w+)", text))
-        for name, content in {"pipeline.yaml": text, "server.py": classes, **_REQUIREMENTS}.items():
+        for name, content in {"pipeline.yaml": text, "server.py": classes, "1/model.onnx": "", **_REQUIREMENTS}.items():
             (sandbox.directory / name).parent.mkdir(exist_ok=True)
             (sandbox.directory / name).write_text(content)
         done = sandbox.run("mosectl", "deploy", "--list-files", "pipeline.yaml", status=None)

@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import onnxruntime
 import pytest
+import tritonclient.grpc
 from huggingface_hub import hf_hub_download
 from huggingface_hub.errors import HfHubHTTPError, LocalEntryNotFoundError
 from inference import infer
@@ -20,14 +21,18 @@ EXAMPLE = ROOT / "examples/tensors"
 REPO, FILE = "Xenova/all-MiniLM-L6-v2", "onnx/model.onnx"
 
 
-def test_the_first_steps_of_the_guide(tmp_path):
-    server, client = re.findall(r"(?s)```python\n(.*?)```", GUIDE)[:2]
+def test_the_code_of_the_guide(tmp_path):
+    server, client, ensemble, its_route = re.findall(r"(?s)```python\n(.*?)```", GUIDE)
+    server = server.replace("if __name__", f"{ensemble}if __name__").replace("server.append", "linear = server.append")
+    server = server.replace("server.run", f"{its_route}    server.run")
     with Service(tmp_path, server) as service, Sandbox() as sandbox:
         client = client.replace(":8000", f":{service.port}")
         for code in (client, client.replace("tritonclient.grpc", "tritonclient.http")):
             assert f"# {sandbox.run(sys.executable, '-c', code).stdout}" in client
         path, body, response = re.search(r"curl \S+:8000(\S+) \\\n +-d '(.*)'\n(.*)", GUIDE).groups()
         assert call(service.url + path, json.loads(body)) == json.loads(response)
+        best = infer(tritonclient.grpc, f"127.0.0.1:{service.port}", "best", {"features": np.eye(3, dtype=np.float32)})
+        assert best.as_numpy("index").tolist() == [2]
 
 
 @pytest.fixture(scope="module")

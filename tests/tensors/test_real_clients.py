@@ -53,6 +53,13 @@ def test_perf_analyzer(needs_triton, address, protocol, flags):
     assert report.requests == 20
 
 
+def test_an_ensemble_calls_another_model(address, api):
+    texts = np.array([f"{number} 100" for number in range(20)], object)
+    assert infer(api, address, "ensemble", {"texts": texts}).as_numpy("total").tolist() == list(range(100, 120))
+    with api.InferenceServerClient(address) as client:
+        assert "TYPE_STRING" in str(client.get_model_config("ensemble"))
+
+
 def test_a_message_may_exceed_the_usual_4_mb_of_grpc(address, api):
     large = np.arange(1_200_000, dtype=np.float32).reshape(40, -1)
     assert np.array_equal(infer(api, address, "echo", {"x": large}).as_numpy("y"), large)

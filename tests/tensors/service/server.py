@@ -51,14 +51,27 @@ class Scale(TensorMixin, Worker):
         return {"scaled": scaled, "total": numbers.sum(axis=1), "call": np.full(len(numbers), len(numbers))}
 
 
+class Ensemble(TensorMixin, Worker):
+    inputs = {"texts": ("BYTES", [-1])}
+    outputs = {"total": ("INT64", [-1])}
+
+    def __init__(self, scale):
+        self.scale = scale
+
+    async def forward(self, tensors):
+        return await self.scale({"numbers": np.int64([text.split() for text in tensors["texts"]])})
+
+
 if __name__ == "__main__":
     server = Server(pipeline="tensors", timeout="2m")
 
     def add(name, worker, **settings):
-        server.append_worker(worker, name=name, route=f"/v2/models/{name}", protocol="open_inference", **settings)
+        route = f"/v2/models/{name}"
+        return server.append_worker(worker, name=name, route=route, protocol="open_inference", **settings)
 
     add("echo", Echo, max_batch_size=32, batching="adaptive")
-    add("scale", Scale, max_batch_size=16)
+    scale = add("scale", Scale, max_batch_size=16)
+    add("ensemble", Ensemble, calls={"scale": scale})
     # Each request waits for a second one.
     add("pairs", Scale, max_batch_size=2, max_wait="30s")
     for model, size in BATCH_SIZES.items():
