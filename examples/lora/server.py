@@ -21,6 +21,7 @@ class Classify(Worker):
         name = ctx.headers.get("x-tenant", "")
         if not re.fullmatch(r"[a-z0-9-]{1,63}", name):  # the name becomes a path
             raise HTTPError(400, "expected the header x-tenant with lower-case letters, digits and hyphens")
+        # A route without keys is open to all. If your service has keys, refuse `None` too.
         if ctx.key_name is not None and ctx.key_name.partition("_")[0] != name:
             raise HTTPError(403, f"the key {ctx.key_name} may not use the adapter of {name}")
         if not (self.model.directory / name).is_dir():

@@ -118,6 +118,18 @@ def test_an_invalid_key_fails_only_its_request(bad):
     assert run(keyed(list), [["a", bad, "ab"]]) == ["a", INFERENCE, "ab"]
 
 
+def test_a_request_that_would_expire_does_not_delay_other_keys():
+    class Channel(OpenChannel):
+        def request_state(self, batch, index):
+            state = super().request_state(batch, index)
+            state.expires_at = 0 if index == 1 else math.inf
+            return state
+
+    calls = []
+    run(keyed(recorder(calls)), ["abcd"], channel_class=Channel)
+    assert calls == [["a"], ["c"], ["d"], ["b"]]
+
+
 def test_none_and_nan_are_keys():
     calls = []
     worker = keyed(recorder(calls), 8, key=lambda _self, text: float(text) if text else None)

@@ -54,6 +54,8 @@ class ItemQueue:
         self.separate: dict[int, int] = {}
         #: The same for single batch keys of a batch, so that the errors of one key do not shrink the groups of others.
         self.separate_keys: dict[int, dict[Hashable, int]] = {}
+        #: Requests that would miss their deadline. They only fill the groups of others, as long as there are any.
+        self.expiring: set[Key] = set()
 
     def add(self, key: Key, costs: Sequence[float], batch_keys: Sequence[Hashable] = ()) -> None:
         """Adds the items of a request, or replaces them."""
@@ -113,9 +115,11 @@ class ItemQueue:
                 del self._requests[item[1]]
 
     def _first(self) -> _Request:
+        in_time = self.expiring and [each for key, each in self._requests.items() if key not in self.expiring]
+        requests = in_time or self._requests.values()
         if self._is_turn_of_oldest:
-            return min(self._requests.values(), key=lambda request: (request.batch, request.rank()))
-        return min(self._requests.values(), key=_Request.rank)
+            return min(requests, key=lambda request: (request.batch, request.rank()))
+        return min(requests, key=_Request.rank)
 
 
 def _first_fit(items: list[Item], room: float) -> list[Item]:

@@ -76,8 +76,7 @@ def _is_marked(value: Any) -> bool:
 def _checked_method(worker: Worker, name: str) -> tuple[Callable[..., Any], bool]:
     """Returns a method, and whether it takes a context."""
     method, start = getattr(worker, name), f"{type(worker).__qualname__}.{name} has @batch_key"
-    # Our mixins also serve stages without batches.
-    if worker.max_batch_size == 1 and not getattr(method, "__module__", "").startswith("mosec."):
+    if worker.max_batch_size == 1:
         raise TypeError(f"{start}, but the stage has no batches: set max_batch_size above 1")
     if inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method) or inspect.isasyncgenfunction(method):
         raise TypeError(f"{start}, and must return the key: define it without `async` and `yield`")

@@ -1,5 +1,6 @@
 """Keeps the unfinished batches of a worker, and tells the node agent which of them run or are set aside (ADR 67)."""
 
+import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
@@ -104,6 +105,11 @@ class OpenBatches:
                 if batch.is_full:
                     seconds = min(_MAX_ARRIVAL_SECONDS, self._group_seconds * _MAX_ARRIVAL_SHARE)
         return seconds
+
+    def expiring(self) -> set[Key]:
+        """Returns the requests with less time than two groups like the latest. With one, many would narrowly miss."""
+        end = time.monotonic() + 2 * self._group_seconds
+        return {key for key, request in self.requests.items() if request.context.deadline < end}
 
     def begin_turn(self, numbers: Iterable[int]) -> None:
         """Reports the batches for which user code runs from now on. `numbers`: the batch of each item."""
