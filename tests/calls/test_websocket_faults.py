@@ -143,3 +143,20 @@ def test_two_gateways_can_fill_1000_places(cluster: Cluster, replicas: int) -> N
         for rounds in range(1, 4):
             add_to_all(sockets)
             check_totals(sockets, rounds)
+
+
+def test_an_engine_keeps_its_own_keys_and_origins(shared_cluster: Cluster) -> None:
+    key = shared_cluster.mosectl("key", "create", "--name=page")
+    own, foreign = (["realtime", f"openai-insecure-api-key.{each}"] for each in (key, "other"))
+    routes = [{"path": "/engine", "public": True}, {"path": "/closed"}, {"path": "/v1", "models": "m", "public": True}]
+    engine = {"name": "engine", "engine": "python -m uvicorn live_engine:app --uds {socket} --ws wsproto"}
+    deploy(shared_cluster, "engine", engine, routes=routes, keys="required")
+    for path, offered, passed in [
+        ("engine", own, own),
+        ("engine", foreign, foreign),
+        ("closed", own, own[:1]),
+        ("v1?model=m", own, own[:1]),
+        ("v1?model=m", foreign, foreign),
+    ]:
+        with connect(f"{shared_cluster.url}/{path}", subprotocols=offered, origin="https://other.example") as socket:
+            assert ask(socket, "") == passed

@@ -124,7 +124,7 @@ def test_the_timeout_limits_work_and_calls_but_not_pauses(url: str, tmp_path: Pa
 
 def test_another_task_can_interrupt_an_answer(url: str) -> None:
     with connect(f"{url}/speak") as socket:
-        assert socket.recv(TIMEOUT) == "word"
+        assert socket.recv(TIMEOUT).startswith("word")
         socket.send("stop")
         assert list(socket)[-1] == "stop"
 
@@ -243,3 +243,10 @@ def test_unsuitable_settings_are_explained(stages: list[Any], problem: str) -> N
 
     with pytest.raises((AssertionError, StartError), match=problem):
         start()
+
+
+@pytest.mark.long
+def test_a_client_that_never_reads_loses_its_place(url: str) -> None:
+    with connect(f"{url}/speak", max_queue=1, close_timeout=0) as socket:
+        socket.recv(TIMEOUT)
+        wait_until(lambda: read_metric(url, "mosec_gateway_streams") == 0, "the disconnect", timeout=2 * TIMEOUT)

@@ -103,11 +103,13 @@ impl Router {
         })?;
         // A key was only checked for one pipeline.
         let is_key_checked = replaced.requires_key && replaced.pipeline.name == successor.pipeline.name;
+        let is_accepted = match successor.kind {
+            // The check of the handshake replaces that of the method.
+            route::RouteKind::WebSockets => replaced.kind == successor.kind,
+            _ => successor.accepts(method),
+        };
         // The request has not passed the checks of the successor, so the client has to send it again.
-        if (successor.requires_key && !is_key_checked)
-            || !successor.accepts(method)
-            || successor.unmet_feature.is_some()
-        {
+        if (successor.requires_key && !is_key_checked) || !is_accepted || successor.unmet_feature.is_some() {
             return Err(ErrorCode::Draining);
         }
         Ok(successor)

@@ -71,12 +71,12 @@ class Quiet(Echo):
 
 
 class Speaker(WebSocketWorker):
-    """Speaks until another task has read a message."""
+    """Yields until another task has read a message."""
 
     async def forward(self, messages):
         interruption = asyncio.ensure_future(anext(messages))
         while not interruption.done():
-            yield "word"
+            yield "word" * 1000
         yield interruption.result()
 
 

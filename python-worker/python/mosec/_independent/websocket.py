@@ -6,7 +6,7 @@ import contextlib
 import hashlib
 import math
 from collections import deque
-from typing import Any, Self
+from typing import Any, Self, cast
 
 from mosec._independent.connection import MAX_UNREAD_BYTES, Exchange, Input
 from mosec._independent.time_limit import TimeLimit
@@ -113,7 +113,7 @@ class WebSocket(Exchange, asyncio.Protocol):
         self._pong = b""
         self._message_at = 0.0
         self._timer.cancel()
-        self._transport: Any = writer.transport
+        self._transport = cast(asyncio.Transport, writer.transport)
         self._transport.pause_reading()
         self._transport.set_protocol(self)
         self._transport.resume_reading()  # also repeats a disconnect that has already arrived
