@@ -10,7 +10,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from counted import MAX_ADAPTERS, MAX_BATCH_SIZE, REPLICAS, WAIT_MS, CountedModel
+from counted import MAX_ADAPTERS, REPLICAS, WAIT_MS, CountedModel
 from offline import prepare_for_ray
 
 
@@ -60,7 +60,8 @@ def main() -> None:
     parser.add_argument("--port", type=int, required=True)
     # With Ray's default of five, no batch would fill, and tenants would leave their replica.
     parser.add_argument("--max-ongoing", type=int, default=256)
-    parser.add_argument("--batch-size", type=int, default=MAX_BATCH_SIZE)
+    # Ray divides a batch among the tenants, so it may look at as many requests as our workers do.
+    parser.add_argument("--batch-size", type=int, default=256)
     options = parser.parse_args()
     prepare_for_ray()
     os.environ.update(
