@@ -131,6 +131,9 @@ def test_the_onnx_worker_selects_its_file_and_threads(tmp_path: Path, monkeypatc
     worker = Onnx("b.onnx")
     assert worker._session.get_session_options().intra_op_num_threads == 1
     assert Signature(worker).inputs["x"].shape == [1, 2]
+    Signature(worker).outputs["y"].check_shape((1, 3), ClientError)
+    with pytest.raises(ClientError, match="expected the shape"):
+        Signature(worker).inputs["x"].check_shape((1, 3), ClientError)
     worker.max_batch_size = 2
     with pytest.raises(TypeError, match="remove max_batch_size"):
         Signature(worker)

@@ -105,6 +105,17 @@ def test_rows_fill_a_call_whatever_their_encoding_is() -> None:
     assert [(len(x), ctx[-1].parameters) for x, ctx in model.calls] == [(6, {}), (8, {}), (8, {})]
 
 
+def test_requests_without_time_for_all_their_slices_run_last(monkeypatch: pytest.MonkeyPatch) -> None:
+    model, batch = Model(), [message(np.full((rows, 1), n, "f4")) for n, rows in enumerate([4, 12, 12])]
+    channel, states = FakeChannel([[(BOTH, body) for _, body in batch]]), [RequestState(0, each[0]) for each in batch]
+    channel.request_state = lambda _, index: states[index]
+    states[1].expires_at, states[2].expires_at = 3.5, 5.5
+    with monkeypatch.context() as patch:
+        patch.setattr("time.monotonic", lambda: len(model.calls))  # each call takes a second
+        TensorLoop(channel, model, TensorForward(model), 600).run()
+    assert [x[0, 0] for x, _ in model.calls] == [0, 2, 2, 2, 1, 1, 1]
+
+
 def test_a_key_of_the_user_also_separates_requests() -> None:
     class Keyed(Model):
         @batch_key

@@ -17,9 +17,7 @@ __all__ = ["Onnx"]
 _TYPES = {"bool": "BOOL", "float16": "FP16", "float": "FP32", "double": "FP64", "string": "BYTES"}
 _TYPES |= {f"{kind}{bits}": f"{kind.upper()}{bits}" for kind in ("int", "uint") for bits in (8, 16, 32, 64)}
 # ONNX Runtime has no type of error for shapes that an operator rejects, such as those of a text that is too long.
-_BAD_INPUT = re.compile(
-    r": INVALID_ARGUMENT :| broadcast |cannot be reshaped|(dimension|shape) mismatch", re.IGNORECASE
-)
+_BAD_INPUT = re.compile(r"INVALID_ARGUMENT| broadcast |cannot be reshaped|(dimension|shape) mismatch", re.IGNORECASE)
 
 
 class Onnx(TensorMixin, Worker):
@@ -41,9 +39,17 @@ class Onnx(TensorMixin, Worker):
         options.intra_op_num_threads = int(os.environ.get(threads.VARIABLE, "").partition(",")[0] or 0)
         # Idle threads would take the processors from the gateway and from other stages.
         options.add_session_config_entry("session.force_spinning_stop", "1")
-        self._session = onnxruntime.InferenceSession(_find_file(file), options, providers or usual)
+        try:
+            self._session = onnxruntime.InferenceSession(_find_file(file), options, providers or usual)
+        except Exception as error:
+            if "external data" not in str(error).lower():
+                raise
+            fix = "list the model's whole directory in `model_files`"
+            raise FileNotFoundError(f"the weights are in a separate file: {fix} ({error})") from None
         self.inputs = self.inputs or dict(map(_declare, self._session.get_inputs()))
-        self.outputs = self.outputs or dict(map(_declare, self._session.get_outputs()))
+        if not self.outputs:
+            # Exporters often guess the lengths of these axes, and ONNX Runtime does not enforce them either.
+            self.outputs = self._mosec_inferred_outputs = dict(map(_declare, self._session.get_outputs()))
         self._names = [output.name for output in self._session.get_outputs()]
         self.zero_copy = self.zero_copy or type(self).forward is Onnx.forward
 

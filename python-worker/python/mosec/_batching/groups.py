@@ -1,6 +1,7 @@
 """Decides which items share a call of `forward`, and the order of these calls (ADR 67). Pure."""
 
 import bisect
+import math
 from collections import deque
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
@@ -70,6 +71,10 @@ class ItemQueue:
     def count_groups(self, items: int, cost: float) -> float:
         """Estimates the number of groups for items with this total cost."""
         return max(items / self._max_size, min(items, cost / self._max_cost))
+
+    def groups_left(self, key: Key) -> int:
+        request = self._requests.get(key)
+        return math.ceil(self.count_groups(request.count, request.cost)) if request else 0
 
     def groups_of_lists(self) -> float:
         """Estimates the number of groups that the unfinished lists still need."""

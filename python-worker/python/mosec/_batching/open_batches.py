@@ -2,7 +2,7 @@
 
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -106,10 +106,17 @@ class OpenBatches:
                     seconds = min(_MAX_ARRIVAL_SECONDS, self._group_seconds * _MAX_ARRIVAL_SHARE)
         return seconds
 
-    def expiring(self) -> set[Key]:
-        """Returns the requests with less time than two groups like the latest. With one, many would narrowly miss."""
-        end = time.monotonic() + 2 * self._group_seconds
-        return {key for key, request in self.requests.items() if request.context.deadline < end}
+    def expiring(self, groups_left: Callable[[Key], int]) -> set[Key]:
+        """Returns the requests with too little time for their groups, if each takes as long as the latest.
+
+        To begin, a request needs time for one more. Otherwise, many would narrowly miss their deadline.
+        """
+        now = time.monotonic()
+        return {
+            key
+            for key, request in self.requests.items()
+            if request.context.deadline < now + (groups_left(key) + (not request.results)) * self._group_seconds
+        }
 
     def begin_turn(self, numbers: Iterable[int]) -> None:
         """Reports the batches for which user code runs from now on. `numbers`: the batch of each item."""

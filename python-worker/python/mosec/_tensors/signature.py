@@ -17,10 +17,10 @@ _DTYPES = {"BOOL": "bool", **_INTEGERS, "FP16": "float16", "FP32": "float32", "F
 class Tensor:
     """A declared input or output."""
 
-    def __init__(self, kind: str, name: str, datatype: str, shape: list[int]) -> None:
+    def __init__(self, kind: str, name: str, datatype: str, shape: list[int], is_exact: bool = True) -> None:
         self.name, self.datatype, self.shape = name, datatype, shape
         self.label, self.dtype = f"{kind} {name!r}", np.dtype(_DTYPES[datatype])
-        self._fixed = [(axis, size) for axis, size in enumerate(shape) if size >= 0]
+        self._fixed = [(axis, size) for axis, size in enumerate(shape) if size >= 0 and is_exact]
 
     def check_shape(self, shape: tuple[int, ...], error: type[MosecError]) -> None:
         if len(shape) != len(self.shape) or (self._fixed and any(shape[axis] != size for axis, size in self._fixed)):
@@ -83,7 +83,8 @@ class Signature:
                     if self.max_rows and shape[:1] != [-1]:
                         problem = f"{name!r} in {place} has the shape {shape}, but batches need -1 as the first axis"
                         raise TypeError(f"{problem}: remove max_batch_size, or let the model take any number of rows")
-                    tensors[name] = Tensor(kind, name, datatype, list(map(int, shape)))
+                    is_exact = declared is not getattr(worker, "_mosec_inferred_outputs", None)
+                    tensors[name] = Tensor(kind, name, datatype, list(map(int, shape)), is_exact)
                 case _:
                     raise TypeError(f"{expected}, found {name!r}: {value!r:.100}")
         return tensors
