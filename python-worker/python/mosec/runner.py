@@ -94,7 +94,7 @@ def main() -> int:
         channel.report_failed_start(exceptions.describe_failed_start(error))
         return 1
     internal_logger().info("%s socket connected to the node agent", worker_label(worker))
-    if spec.get("open_limits") and splits(worker):
+    if spec.get("open_limits") and (splits(worker) or (has_tensors(worker_class) and worker.max_batch_size > 1)):
         channel.report_splitting()
     channel.report_ready()
     loop.run(spec.get("open_limits"))

@@ -74,7 +74,7 @@ class GroupedBatches:
             if may_take and self._add_received(self._open.poll()):
                 may_take = False
                 continue
-            if self._key:  # a batch with many keys or rows can take longer than its requests have
+            if self._key or self._splits:  # a batch with many keys or items can take longer than its requests have
                 self._queue.expiring = self._open.expiring(self._queue.groups_left)
             group = self._queue.next_group()
             if (seconds := self._open.set_aside(group)) and self._add_received(self._open.poll(seconds)):
