@@ -9,7 +9,6 @@ use mosec_dispatch::Payload;
 use mosec_dispatch::large::THRESHOLD_BYTES;
 use mosec_jobs::{Idempotency, Job, Message, NewJob};
 use mosec_types::ErrorCode;
-use mosec_types::spec::Affinity;
 
 use super::caller::Caller;
 use super::prefer::{PREFER, RESPOND_ASYNC};
@@ -22,7 +21,7 @@ use crate::http::response::{self, HttpResponse};
 use crate::keys::KEY_HEADERS;
 use crate::request::inbound::Inbound;
 use crate::request::receive::receive_job;
-use crate::request::session_id::find_cookie;
+use crate::request::session_id::{STORED_AFFINITY, affinity_key};
 use crate::request::{self, Admitted, body_work, form_boundary};
 use crate::routing::route::Route;
 use crate::shared::Shared;
@@ -155,17 +154,12 @@ fn stored_headers(shared: &Shared, route: &Route, head: &Parts) -> HeaderMap {
     remove_connection_headers(&mut headers, false);
     shared.keys.remove_from(&mut headers);
     for name in KEY_HEADERS.iter().chain([&COOKIE]) {
-        let is_affinity =
-            matches!(route.affinity(), Some(Affinity::Header(it)) if it.eq_ignore_ascii_case(name.as_str()));
-        if !route.is_engine() && !route.headers.contains(name) && !is_affinity {
+        if !route.is_engine() && !route.headers.contains(name) {
             headers.remove(name);
         }
     }
-    if let Some(Affinity::Cookie(name)) = route.affinity()
-        && let Some(value) = find_cookie(&head.headers, name)
-        && let Ok(cookie) = HeaderValue::from_bytes(&[name.as_bytes(), b"=", value].concat())
-    {
-        headers.entry(COOKIE).or_insert(cookie);
+    if let Some(key) = affinity_key(route, &head.headers).filter(|_| !route.is_engine()) {
+        headers.insert(STORED_AFFINITY, key.0.get().into());
     }
     // An engine must not create a job of its own, or use a coding that the reader of the result does not accept.
     for name in [PREFER, ACCEPT_ENCODING, CONTENT_LENGTH] {

@@ -41,18 +41,28 @@ pub(super) fn cookie_name(route: &Route) -> String {
     )
 }
 
+/// Header of a stored job with its affinity key, because the value may be a credential that must not be stored. A client
+/// that sends it gains nothing, since it can choose any value.
+pub(crate) const STORED_AFFINITY: &str = "mosec-affinity";
+
 /// Returns the affinity key of a request, unless it is in the body.
 #[inline]
-pub(super) fn affinity_key(route: &Route, headers: &HeaderMap) -> Option<AffinityKey> {
-    Some(affinity::key_of(match route.affinity()? {
-        Affinity::Header(name) => headers.get(name)?.as_bytes(),
-        Affinity::Cookie(name) => find_cookie(headers, name)?,
-        Affinity::Model => route.model.as_ref()?.as_bytes(),
-        Affinity::Prompt => return None,
-    }))
+pub(crate) fn affinity_key(route: &Route, headers: &HeaderMap) -> Option<AffinityKey> {
+    let value = match route.affinity()? {
+        Affinity::Header(name) => headers.get(name).map(HeaderValue::as_bytes),
+        Affinity::Cookie(name) => find_cookie(headers, name),
+        Affinity::Model => route.model.as_deref().map(str::as_bytes),
+        Affinity::Prompt => None,
+    };
+    let stored = || {
+        Some(AffinityKey(
+            headers.get(STORED_AFFINITY)?.to_str().ok()?.parse().ok()?,
+        ))
+    };
+    value.map(affinity::key_of).or_else(stored)
 }
 
-pub(crate) fn find_cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {
+pub(super) fn find_cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {
     let values = headers.get_all(COOKIE).into_iter();
     values
         .flat_map(|value| value.as_bytes().split(|&byte| byte == b';'))
