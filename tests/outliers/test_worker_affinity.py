@@ -179,8 +179,9 @@ def rate(site: Site, clients: int, tenants: Sequence[str], warm_up: float = 2) -
     with Load(*[lambda: statuses.append(site.send(random.choice(tenants), "flood").status)] * clients, pause=0):
         time.sleep(warm_up)
         statuses.clear()
+        start = time.monotonic()
         time.sleep(6)
-        return statuses.count(200) / 6
+        return statuses.count(200) / (time.monotonic() - start)
 
 
 @pytest.mark.long
@@ -197,11 +198,11 @@ def test_one_tenant_gets_most_of_the_rate_without_affinity(site: Site, kind: str
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["Single", "Batches", "Stream"])
 def test_a_flood_neither_lowers_the_rate_nor_locks_out_another_key(site: Site, kind: str) -> None:
-    site.serve(kind, {"work": 0.08, "load": 0.3}, timeout=3, keys=True)
-    run(3, site.send, TENANTS)
+    site.serve(kind, {"work": 0.02, "load": 1}, timeout=3, keys=True)
+    run(3, site.send, TENANTS * 2)
     usual, statuses = rate(site, 16, TENANTS), []
     with Load(lambda: statuses.append(site.send(random.choice(TENANTS)).status)):
-        flooded = rate(site, 500, TENANTS, warm_up=10)
+        flooded = rate(site, 800, TENANTS, warm_up=10)
     print("requests per second:", usual, flooded, "other key:", Counter(statuses))
     assert flooded >= 0.8 * usual
     assert len(statuses) - statuses.count(200) <= 2

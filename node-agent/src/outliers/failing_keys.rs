@@ -1,4 +1,4 @@
-//! Tells a failing affinity key, such as a tenant whose model cannot load, from a failing replica (ADR 89). Pure.
+//! Distinguishes a failing affinity key, such as a tenant whose model cannot load, from a failing replica (ADR 89). Pure.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

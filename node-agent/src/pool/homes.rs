@@ -75,9 +75,14 @@ impl State {
                 return Some((next, worker.clone()));
             }
         }
-        let idle = free
+        let mut idle = free
             .into_iter()
-            .find(|it| it.is_unused() || it.has_connections())?;
-        Some((queue.next_to_move(|_| true, Instant::now())?, idle.clone()))
+            .filter(|it| it.is_unused() || it.has_connections());
+        idle.find_map(|it| {
+            Some((
+                queue.next_to_move(it.home(), |_| true, Instant::now())?,
+                it.clone(),
+            ))
+        })
     }
 }

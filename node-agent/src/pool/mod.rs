@@ -28,7 +28,7 @@ use mosec_dispatch::batch::Limits;
 use mosec_dispatch::queue::Queue;
 use mosec_dispatch::retry::RetryPolicy;
 use mosec_dispatch::sharing::Sharing;
-use mosec_dispatch::{Registry, Window, affinity, credit};
+use mosec_dispatch::{Registry, Window, credit};
 use mosec_shm_ring::Arena;
 use mosec_types::recent::StageMeter;
 use mosec_types::spec::Delivery;
@@ -55,7 +55,8 @@ pub(crate) struct Pool {
     awaited_stages: BTreeSet<StageIndex>,
     pub(crate) metrics: PoolMetrics,
     limits: Limits,
-    /// The [`affinity::patience`] of the shortest route, if the stage has workers with `affinity`.
+    /// Set for workers with `affinity`: the time for which a slow one keeps its keys and batches, because it may load a
+    /// model. Half of the shortest timeout leaves as much for a load elsewhere.
     patience: Option<Duration>,
     retry_policy: RetryPolicy,
     windows: Windows,
@@ -134,7 +135,7 @@ impl Pool {
             awaited_stages: awaited_stages(spec, key.stage),
             metrics: metrics.pool(spec.name.as_str(), &stage.name, stage.max_batch_size > 1),
             limits: Limits::of(stage),
-            patience: stage.affinity.as_ref().and(timeout).map(affinity::patience),
+            patience: stage.affinity.as_ref().and(timeout).map(|it| it / 2),
             windows: windows.clone(),
             callers: Default::default(),
             parts,

@@ -187,7 +187,7 @@ impl Pool {
         };
         if self.patience.is_some() {
             let Some(((first, queued), worker)) = state.plan_by_affinity(self.limits.max_requests) else {
-                // A request may have lost its patience by then.
+                // A request may move to another worker by then.
                 self.send_queue_at(Instant::now() + EXPIRY_CHECK_INTERVAL, state);
                 return None;
             };

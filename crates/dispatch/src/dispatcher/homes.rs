@@ -53,12 +53,13 @@ impl State {
                 _ => return ControlFlow::Continue((id, first)),
             }
         }
-        if let Some((first, _)) = queue.next_to_move(|home| !accepts(&TargetId(home)), now)
-            && let Some(id) = targets
-                .available()
-                .find(|id| is_idle(id) && queue.len_for(id.0) == 0)
+        for id in targets
+            .available()
+            .filter(|id| is_idle(id) && queue.len_for(id.0) == 0)
         {
-            return ControlFlow::Continue((id, first));
+            if let Some((first, _)) = queue.next_to_move(id.0, |home| !accepts(&TargetId(home)), now) {
+                return ControlFlow::Continue((id, first));
+            }
         }
         self.collecting_since = due.map(|_| self.collecting_since.unwrap_or(now));
         ControlFlow::Break(due)

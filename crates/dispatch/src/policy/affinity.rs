@@ -6,7 +6,6 @@
 //! [`pick`] is the rule for engines. Requests for workers wait for their replica in the [queue](super::queue).
 
 use std::num::NonZeroU32;
-use std::time::Duration;
 
 use mosec_wire::AffinityKey;
 use siphasher::sip::SipHasher13;
@@ -21,12 +20,6 @@ const OVERLOAD_FACTOR: usize = 2;
 pub fn key_of(value: &[u8]) -> AffinityKey {
     let hash = SipHasher13::new().hash(value) as u32;
     AffinityKey(NonZeroU32::new(hash).unwrap_or(NonZeroU32::MIN))
-}
-
-/// Returns the time for which a request with this timeout waits for its worker while others are idle. The rest is left for
-/// loading the model elsewhere.
-pub fn patience(timeout: Duration) -> Duration {
-    timeout / 4
 }
 
 /// A node or a replica that may get a request.

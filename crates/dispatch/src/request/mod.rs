@@ -61,7 +61,8 @@ pub struct Request {
 /// State of a response that arrives in parts: as events, or through a tunnel.
 #[derive(Debug, Clone)]
 pub struct Stream {
-    max_pause: Duration,
+    /// The timeout of the route.
+    pub(crate) max_pause: Duration,
     has_events: bool,
     /// Cancelled when a replica has sent data through a tunnel. `None` before the first tunnel.
     first_byte: Option<CancellationToken>,

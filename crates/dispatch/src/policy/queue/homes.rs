@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::lane::Lane;
 use super::{MAX_LANES, Place, Queue, Queued};
-use crate::policy::affinity::{self, Candidate};
+use crate::policy::affinity::Candidate;
 use crate::policy::batch::Limits;
 
 /// Number of remembered arrivals for each candidate. With fewer, chance would make ordinary keys look busy.
@@ -55,6 +55,14 @@ impl RecentKeys {
     }
 }
 
+/// The times at which a taker has last got a batch.
+#[derive(Default, Clone, Copy)]
+pub(super) struct Starts {
+    own: Option<Instant>,
+    /// Set if its last batch came from another home.
+    moved: Option<Instant>,
+}
+
 impl<T> Lane<T> {
     fn is_for(&self, taker: u64) -> bool {
         self.source.home.is_none_or(|home| home == taker)
@@ -84,6 +92,7 @@ impl<T: Queued> Queue<T> {
 
     /// Gives the requests of all homes that are not open to any taker.
     pub fn retain_homes(&mut self, is_open: impl Fn(u64) -> bool) {
+        self.starts.retain(|&home, _| is_open(home));
         for lane in &mut self.lanes {
             lane.source.home.take_if(|home| !is_open(*home));
         }
@@ -111,14 +120,30 @@ impl<T: Queued> Queue<T> {
         Some((place, self.get(place)))
     }
 
-    /// Returns a request that may leave its busy home for a taker without work.
-    pub fn next_to_move(&self, is_busy: impl Fn(u64) -> bool, now: Instant) -> Option<(Place, &T)> {
+    /// Returns a request that may leave its busy home for a `taker` without work.
+    ///
+    /// A long wait is not enough. Under overload, all requests would move, and the replicas would only load models.
+    pub fn next_to_move(
+        &self,
+        taker: u64,
+        is_busy: impl Fn(u64) -> bool,
+        now: Instant,
+    ) -> Option<(Place, &T)> {
+        let starts = |home| self.starts.get(&home).copied().unwrap_or_default();
         let may_move = |lane: &Lane<T>, next: &T| {
-            let is_overdue = lane.entries.front().is_some_and(|oldest| {
-                let queued = oldest.ticket.0;
-                now >= queued + affinity::patience(oldest.first.request().deadline - queued)
-            });
-            (is_overdue || self.recent_keys.may_use_all(next)) && lane.source.home.is_none_or(&is_busy)
+            let (Some(home), Some(oldest)) = (lane.source.home, lane.entries.front()) else {
+                return true;
+            };
+            // The deadline would not do, because it is near after a wait in an earlier queue.
+            let quarter = oldest.first.request().stream.max_pause / 4;
+            let is_stalled = match starts(home) {
+                // The load of a moved key must not cause further moves.
+                Starts { moved: Some(at), .. } => now >= at + quarter * 2,
+                Starts { own, .. } => now >= own.unwrap_or(oldest.ticket.0) + quarter,
+            };
+            let is_unused = starts(taker).own.is_none_or(|at| now >= at + quarter * 2);
+            let is_overdue = now >= oldest.ticket.0 + quarter;
+            (is_stalled || is_unused && is_overdue || self.recent_keys.may_use_all(next)) && is_busy(home)
         };
         let place = self.select(false, &|_| true, &may_move)?;
         Some((place, self.get(place)))
@@ -132,6 +157,12 @@ impl<T: Queued> Queue<T> {
     /// Like [`Self::take_batch`]. A batch from another home has only one key, so that `taker` loads at most one model.
     pub fn take_batch_for(&mut self, taker: u64, first: Place, limits: Limits, now: Instant) -> Vec<T> {
         let is_own = first.lane.is_none_or(|lane| self.lanes[lane].is_for(taker));
+        let starts = self.starts.entry(taker).or_default();
+        (starts.own, starts.moved) = if is_own {
+            (Some(now), None)
+        } else {
+            (starts.own, Some(now))
+        };
         let key = self.get(first).request().affinity;
         self.fill_batch(first, limits, now, &|lane, next| match is_own {
             true => lane.is_for(taker),
@@ -143,6 +174,7 @@ impl<T: Queued> Queue<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::policy::affinity;
 
     #[test]
     fn a_million_keys_neither_spread_nor_grow_the_memory() {

@@ -13,13 +13,13 @@ mod job_share;
 mod lane;
 mod overload;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use self::homes::RecentKeys;
+use self::homes::{RecentKeys, Starts};
 use self::job_share::JobShare;
 use self::lane::{Entry, Lane, Source, Ticket};
 use self::overload::{Order, Overload};
@@ -71,6 +71,7 @@ pub struct Queue<T> {
     /// [`MAX_LANES`] for each home.
     max_lanes: usize,
     recent_keys: RecentKeys,
+    starts: BTreeMap<u64, Starts>,
     len: usize,
     /// Number of jobs in the lanes.
     jobs: usize,
@@ -108,6 +109,7 @@ impl<T> Default for Queue<T> {
             lanes: Vec::new(),
             max_lanes: MAX_LANES,
             recent_keys: RecentKeys::default(),
+            starts: BTreeMap::new(),
             len: 0,
             jobs: 0,
             pushed: 0,

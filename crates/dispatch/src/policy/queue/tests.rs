@@ -97,6 +97,7 @@ impl Bench {
         for id in ids {
             let mut request = self.request(id, origin);
             request.affinity = Some(crate::affinity::key_of(&id.to_le_bytes()));
+            request.stream = crate::Stream::new(Duration::from_secs(3));
             self.queue.push_to(home, request, self.now);
         }
     }
@@ -111,7 +112,7 @@ impl Bench {
         let next = self
             .queue
             .next_for(taker, 4)
-            .or_else(|| self.queue.next_to_move(|_| true, self.now));
+            .or_else(|| self.queue.next_to_move(taker, |_| true, self.now));
         let Some((first, _)) = next else { return Vec::new() };
         let batch = self.queue.take_batch_for(taker, first, limits, self.now);
         batch.iter().map(|request| request.id.0).collect()
@@ -119,7 +120,7 @@ impl Bench {
 }
 
 #[test]
-fn requests_wait_for_their_home_until_they_are_overdue_or_it_closes() {
+fn requests_wait_for_their_home_until_it_stalls_or_closes() {
     let mut bench = Bench::new();
     bench.push_to(Some(1), [1, 1, 2, 3], Origin::default());
     bench.push_to(Some(2), [4, 5], Origin::default());
@@ -131,6 +132,32 @@ fn requests_wait_for_their_home_until_they_are_overdue_or_it_closes() {
     assert_eq!(bench.take_for(2), [1, 1]);
     bench.queue.retain_homes(|home| home != 1);
     assert_eq!(bench.take_for(2), [2, 3]);
+}
+
+#[test]
+fn a_long_queue_that_advances_loses_requests_only_to_an_unused_taker() {
+    let mut bench = Bench::new();
+    bench.push_to(Some(1), 0..100, Origin::default());
+    for id in 100..104 {
+        bench.now += Duration::from_millis(500);
+        assert_eq!(bench.take_for(1).len(), 4);
+        bench.push_to(Some(2), [id], Origin::default());
+        assert_eq!(bench.take_for(2), [id]);
+        assert!(bench.take_for(2).is_empty());
+    }
+    assert_eq!(bench.take_for(3), [16]);
+}
+
+#[test]
+fn the_load_of_a_moved_key_causes_no_further_moves() {
+    let mut bench = Bench::new();
+    bench.push_to(Some(1), [1, 2], Origin::default());
+    bench.now += Duration::from_secs(1);
+    assert_eq!(bench.take_for(2), [1]);
+    assert_eq!(bench.take_for(1), [2]);
+    bench.push_to(Some(2), [3], Origin::default());
+    bench.now += Duration::from_secs(1);
+    assert!(bench.take_for(1).is_empty());
 }
 
 #[test]
