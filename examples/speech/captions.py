@@ -1,8 +1,8 @@
 """Live captions for a microphone. Each connection keeps its own audio, and all share the batches of Whisper."""
 
-import asyncio
 import contextlib
 import os
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -19,6 +19,10 @@ from mosec import CallError, Handle, Response, Runtime, Server, ValidationError,
 
 # New audio between two drafts: one second. Each draft costs as much as a final text.
 DRAFT_BYTES = 2 * RATE
+# A shorter wait for a message means that the connection is behind. It then skips drafts to catch up.
+MIN_WAIT_SECONDS = 0.01
+# A quarter second of silence, because Whisper may skip a word at the very start of its audio.
+LEAD_IN = bytes(RATE // 2)
 
 
 class Listen(WebSocketWorker):
@@ -29,30 +33,22 @@ class Listen(WebSocketWorker):
 
     async def forward(self, messages: AsyncIterator[bytes | str]) -> AsyncIterator[Any]:
         utterances = Utterances(self.detect, self.whisper)
-        # One draft at a time runs in the background, so a busy model gets fewer of them.
-        draft: asyncio.Task[str] | None = None
-        drafted = 0
+        drafted, idle_since = 0, time.monotonic()
         async for message in messages:
+            has_time = time.monotonic() - idle_since > MIN_WAIT_SECONDS
             if message == "end":
                 yield (await utterances.finish())._asdict()
                 return
             if isinstance(message, str):
                 raise ValidationError(f"expected binary audio or the text `end`, found {message!r:.50}")
             async for utterance in utterances.add(message):
-                if draft:
-                    draft.cancel()
-                draft, drafted = None, 0
+                drafted = 0
                 yield utterance._asdict()
-            if draft and draft.done():
-                yield {"draft": draft.result()}
-                draft = None
-            if not draft and utterances.has_speech and len(utterances.audio) >= drafted + DRAFT_BYTES:
-                draft, drafted = asyncio.create_task(self.make_draft(utterances.audio)), len(utterances.audio)
-
-    async def make_draft(self, audio: bytes) -> str:
-        with contextlib.suppress(CallError):
-            return str(await self.whisper(audio))
-        return ""
+            if has_time and utterances.has_speech and len(utterances.audio) >= drafted + DRAFT_BYTES:
+                drafted = len(utterances.audio)
+                with contextlib.suppress(CallError):
+                    yield {"draft": await self.whisper(utterances.audio)}
+            idle_since = time.monotonic()
 
 
 class Detect(Worker):
@@ -76,7 +72,8 @@ class Whisper(Worker):
         self.prompt = [*self.tokenizer.sot_sequence, self.tokenizer.no_timestamps]
 
     def forward(self, batch: list[bytes]) -> list[str]:
-        features = numpy.stack([pad_or_trim(self.whisper.feature_extractor(to_samples(audio))) for audio in batch])
+        samples = [to_samples(LEAD_IN + audio) for audio in batch]
+        features = numpy.stack([pad_or_trim(self.whisper.feature_extractor(each)) for each in samples])
         results = self.whisper.model.generate(self.whisper.encode(features), [self.prompt] * len(batch), beam_size=1)
         return [self.tokenizer.decode(result.sequences_ids[0]).strip() for result in results]
 

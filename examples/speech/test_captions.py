@@ -1,6 +1,7 @@
 """Tests the live captions with real models. Piper speaks the recordings."""
 
 import base64
+import contextlib
 import io
 import json
 import re
@@ -113,6 +114,16 @@ def test_long_speech_without_pauses_keeps_each_word(service: Any, speak: Speak) 
     assert len(texts) == 2 and words(*texts) == words(text)
 
 
+def test_a_draft_arrives_during_the_speech(service: Any, speak: Speak) -> None:
+    audio, answer = io.BytesIO(speak(" ".join(SENTENCES * 2))), ""
+    with listen(service) as socket:
+        while not answer and (piece := audio.read(3200)):
+            socket.send(piece)
+            with contextlib.suppress(TimeoutError):
+                answer = socket.recv(0.1)  # the pace of a microphone
+        assert "weather" in words(json.loads(answer or socket.recv(TIMEOUT))["draft"])
+
+
 def test_silence_and_noise_have_no_text(service: Any) -> None:
     time = numpy.arange(5 * RATE)
     noise, hum, clicks = numpy.random.default_rng(0).normal(size=len(time)), numpy.sin(time / 25), time % 7000 < 20
@@ -173,20 +184,19 @@ def test_chromium_shows_each_word_once_through_a_rollout_and_a_break(speak: Spea
         page.run(RECORD_CLOSE_CODES)
         page.fill("API key", key)
         page.click("Start")
-        page.find("#draft", "e")
+        page.find("[role=log] p")
 
         cluster.deploy(SCRIPT, "--keys=required", "--timeout=10m", "--", "--timeout=1m")
         assert wait_until(lambda: page.run("return codes"), "the end of the old revision") == [1012]
         wait_for_more_captions()
 
-        page.find("#draft", "e")  # a sentence is incomplete
         cluster.kill("gateway-1")
         wait_until(lambda: page.run("return codes").count(1006) >= 4, "attempts to connect")
         cluster.start_gateway()
         wait_for_more_captions()
 
-        lines = captions()  # the click may come in the middle of a word
         page.click("Stop")
         page.find("[role=status]", "Stopped.")
+        lines = captions()[:-1]  # the click may come in the middle of a word
         assert words(*lines) == words(*SENTENCES * len(lines))[: len(words(*lines))], lines
         page.assert_clean()
