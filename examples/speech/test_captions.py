@@ -1,4 +1,4 @@
-"""Tests the live captions with real models. Piper speaks the recordings."""
+"""Tests the live captions with real models. Piper creates the recordings."""
 
 import base64
 import contextlib

@@ -17,7 +17,7 @@ class Session(WebSocketWorker):
 
 
 class Listen(WebSocketWorker):
-    """Confirms a part of the first connection's audio, and fails. Tells the next one whether it has sent the rest."""
+    """Confirms a part of the first connection's audio, and fails. Checks that the next one sends the rest."""
 
     rest = b""
 
