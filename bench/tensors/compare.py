@@ -29,11 +29,11 @@ MODEL_BATCH_SIZE, TOKENS = 8, 32
 PROCESSES = ("server", "agent", "worker", "client")
 # This model does less than ours, because it does not join the requests of a batch into one array.
 TRITON_ECHO = """
-from triton_python_backend_utils import InferenceResponse, Tensor
+import triton_python_backend_utils as backend
 
 class TritonPythonModel:
     def execute(self, requests):
-        return [InferenceResponse([Tensor("y", request.inputs()[0].as_numpy())]) for request in requests]
+        return [backend.InferenceResponse([backend.Tensor("y", each.inputs()[0].as_numpy())]) for each in requests]
 """
 #: The figures of one run: `rate`, `p99` in milliseconds, and the CPU microseconds per request of `PROCESSES`.
 Sample = dict[str, float]

@@ -48,9 +48,9 @@ def test_kserve(address):
 @pytest.mark.parametrize("protocol", ["http", "grpc"])
 @pytest.mark.parametrize("flags", [(), ("-b", 4, "--async", "--concurrency-range", 4)], ids=["default", "batches"])
 def test_perf_analyzer(needs_triton, address, protocol, flags):
-    # Without a count, it would need a machine whose speed is stable.
-    report = perf_analyzer(address, "echo", "-i", protocol, "--shape", "x:16", "--request-count", 20, *flags)
-    assert report.requests == 20
+    # The default needs a machine whose speed is stable. With `--request-count`, it sometimes hangs, also with Triton.
+    windows = ("--measurement-mode=count_windows", "--measurement-request-count=10", "--stability-percentage=99999")
+    assert perf_analyzer(address, "echo", "-i", protocol, "--shape", "x:16", *windows, *flags).requests >= 10
 
 
 def test_an_ensemble_calls_another_model(address, api):
