@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from offline import has_left_network, leave_network
-from run import ROOT, START_TIMEOUT, RunningServer, ServerError, Workload, post
+from run import ROOT, START_TIMEOUT, RunningServer, ServerError, Workload
 
 sys.path.append(str(ROOT / "examples/lora"))
 from counted import HEADER, REPLICAS
@@ -68,7 +68,8 @@ def main() -> None:
         }
         expected = run_each_adapter_alone(Path(adapters))
         for server in servers.values():
-            wait_for_replicas(server)
+            server.wait_until_ready()
+        wait_for_replicas(Path(adapters), REPLICAS * len(servers))
         for server in servers.values():
             measure(server, expected, options.clients[0], options.warm_up, seed=-1)
         print("| clients | server | requests/s | range | p50 ms | p99 ms | mean batch | requests that load |")
@@ -101,15 +102,12 @@ def run_each_adapter_alone(directory: Path) -> Expected:
     return expected
 
 
-def wait_for_replicas(server: RunningServer) -> None:
-    server.wait_until_ready()
-    deadline, processes = time.monotonic() + START_TIMEOUT, set[bytes]()
-    with ThreadPoolExecutor(64) as threads:
-        while len(processes) < REPLICAS:
-            if time.monotonic() > deadline:
-                raise ServerError(f"only {len(processes)} of {REPLICAS} replicas respond")
-            processes.update(threads.map(lambda _: post(server.url, server.request), range(64)))
-            time.sleep(0.5)
+def wait_for_replicas(directory: Path, count: int) -> None:
+    deadline = time.monotonic() + START_TIMEOUT
+    while (ready := len(list(directory.glob("ready-*")))) < count:
+        if time.monotonic() > deadline:
+            raise ServerError(f"only {ready} of {count} replicas have loaded the base model")
+        time.sleep(0.2)
 
 
 def measure(server: RunningServer, expected: Expected, clients: int, seconds: float, seed: int) -> list[Answer]:

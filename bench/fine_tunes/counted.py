@@ -15,6 +15,7 @@ class CountedModel(LoraModel):
     def __init__(self) -> None:
         super().__init__(Path(os.environ["LORA_ADAPTERS"]), MAX_ADAPTERS)
         self._loads = 0
+        (self.directory / f"ready-{os.getpid()}").touch()
 
     def load(self, tenant: str) -> None:
         self._loads += 1

@@ -47,8 +47,8 @@ def application(max_ongoing: int, batch_size: int) -> Any:
             return await asyncio.wrap_future(self.submit(self.model.answer, tenant, texts))
 
         async def __call__(self, request: Any) -> Any:
-            if not serve.get_multiplexed_model_id():  # asks which replicas are ready
-                return JSONResponse(os.getpid())
+            if not serve.get_multiplexed_model_id():  # asks whether the server is ready
+                return JSONResponse("")
             return JSONResponse(await self.classify(await request.json()))
 
     return serve.deployment(num_replicas=REPLICAS, max_ongoing_requests=max_ongoing)(Classify).bind()

@@ -18,9 +18,9 @@ class Classify(Worker):
     def tenant(self, _text: str, ctx: Context) -> str | None:
         return ctx.headers.get(HEADER)
 
-    def forward(self, texts: list[str], ctx: list[Context]) -> list[Any]:
-        if ctx[0].batch_key is None:  # asks which replicas are ready
-            return [os.getpid()] * len(texts)
+    def forward(self, texts: list[str], ctx: list[Context]) -> list[Any]:  # type: ignore[override]
+        if ctx[0].batch_key is None:  # asks whether the server is ready
+            return texts
         return self.model.answer(ctx[0].batch_key, texts)
 
 

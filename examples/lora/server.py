@@ -30,7 +30,7 @@ class Classify(Worker):
             raise ValidationError("expected a JSON string")
         return name
 
-    def forward(self, texts: list[str], ctx: list[Context]) -> list[list[float]]:
+    def forward(self, texts: list[str], ctx: list[Context]) -> list[list[float]]:  # type: ignore[override]
         return self.model.predict(ctx[0].batch_key, texts)
 
 

@@ -41,7 +41,8 @@ class Tenants(Worker):
     def __init__(self, count: int) -> None:
         self.count = count
 
-    @getattr(mosec, "batch_key", lambda method: method)  # the other shapes also run with release 0.3.0
+    # The other shapes also run with release 0.3.0.
+    @getattr(mosec, "batch_key", lambda method: method)  # type: ignore[untyped-decorator]
     def tenant(self, item: Item) -> int:
         return random.Random(item["number"]).randrange(self.count)
 
