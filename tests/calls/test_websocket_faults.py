@@ -54,15 +54,15 @@ def test_clients_share_batches_and_keep_their_totals_if_the_callee_dies(shared_c
 
 def test_only_the_processes_on_its_path_break_a_connection(cluster: Cluster, hold: Hold) -> None:
     cluster.start_gateway(2)
+    cluster.start_agent(3)
     cluster.wait_until_ready()
-    pipeline = deploy(cluster, "path", TOTAL | on_node(2), SUM | on_node(1))
+    apart = {"replicas": 2, "anti_affinity": "total", "spread": {"by": "node", "max": 1}}
+    pipeline = deploy(cluster, "path", TOTAL | on_node(2), SUM | apart)
     with connect(pipeline.url) as socket:
         assert ask(socket, {"n": 1})["total"] == 1
         socket.send(json.dumps({"n": 2, "hold": str(hold)}))
-        hold.wait_for_process()
-        cluster.kill("agent-1")
+        cluster.kill(pipeline.ready("add")[hold.wait_for_process()])
         hold.release()
-        cluster.start_agent(1)
         assert (result := json.loads(socket.recv(TIMEOUT)))["total"] == 3
         os.kill(result["pid"], signal.SIGKILL)
         assert close_code(socket) == 1006

@@ -15,6 +15,7 @@ from calls.socket_service.live import Echo, Sum, Total
 from calls.sockets import ask, close_code, connect, count, handshake
 from kit import TIMEOUT, Program, Service, fetch, read_metric, wait_until
 from openapi_spec_validator import validate
+from websockets.exceptions import InvalidStatus
 
 from mosec import Runtime, Server, WebSocketWorker
 from mosec.testing import StartError, StatusError, TestClient
@@ -215,6 +216,16 @@ def test_the_test_client_opens_websockets_and_its_end_closes_them() -> None:
                 assert socket.receive() == received
         with pytest.raises(ConnectionError, match="1012"):
             socket.receive()
+
+
+def test_a_full_replica_names_its_setting() -> None:
+    server = Server()
+    server.append_route("/echo", [Runtime(Echo, max_concurrency=1)], timeout=2)
+    with TestClient(server) as client, connect(f"{client.url}/echo") as socket:
+        with pytest.raises(InvalidStatus, match="408") as refusal, connect(f"{client.url}/echo"):
+            pass
+        assert "`max_concurrency`" in refusal.value.response.headers["mosec-hint"]
+        assert ask(socket, 1) == 1  # the timeout of the route has passed for this connection, too
 
 
 class Blocking(WebSocketWorker):

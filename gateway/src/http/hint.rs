@@ -7,7 +7,7 @@ use mosec_types::text::list_some;
 use percent_encoding::{CONTROLS, utf8_percent_encode};
 
 use super::response::HttpResponse;
-use crate::routing::route::Route;
+use crate::routing::route::{Route, RouteKind};
 
 const MOSEC_HINT: HeaderName = HeaderName::from_static("mosec-hint");
 
@@ -53,6 +53,9 @@ pub(crate) fn of_limit(code: ErrorCode, route: &Route) -> Option<String> {
     let (pipeline, timeout) = (&route.pipeline, route.timeout);
     Some(match code {
         ErrorCode::BodyTooLarge => of_size(pipeline.max_request_bytes),
+        ErrorCode::DeadlineExceeded if route.kind == RouteKind::WebSockets => format!(
+            "no worker accepted the WebSocket within {timeout:?}: raise `max_concurrency` of its stage, or add replicas"
+        ),
         ErrorCode::DeadlineExceeded if route.own_timeout().is_some() => format!(
             "the limit is {timeout:?}, unless a stage has a lower one: raise `timeout` of the route or of `append_route`"
         ),

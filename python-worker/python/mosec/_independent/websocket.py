@@ -118,6 +118,9 @@ class WebSocket(Exchange, asyncio.Protocol):
         self._transport.set_protocol(self)
         self._transport.resume_reading()  # also repeats a disconnect that has already arrived
 
+    def __iter__(self) -> Self:
+        raise TypeError("the messages of a WebSocket arrive over time: read them with `async for`")
+
     def __aiter__(self) -> Self:
         return self
 
