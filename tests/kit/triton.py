@@ -67,7 +67,10 @@ def perf_analyzer(address: str, model: str, *flags: object) -> Report:
     libraries = [INSTALLATION / "packages/nvidia/cuda_runtime/lib", *INSTALLATION.glob("debian/usr/lib/*")]
     variables = environment({"LD_LIBRARY_PATH": ":".join(map(str, libraries))}, inherit=False)
     command = [INSTALLATION / "bin/perf_analyzer", "-u", address, "-m", model, *flags]
-    done = subprocess.run([*map(str, command)], env=variables, capture_output=True, text=True, timeout=TIMEOUT)
+    # Linux divides the CPU time among sessions, so the client must not share its session with one of the servers.
+    done = subprocess.run(
+        [*map(str, command)], env=variables, capture_output=True, text=True, timeout=TIMEOUT, start_new_session=True
+    )
     found = re.search(r"(?s)Request count: (\d+).*?Throughput: (\S+).*?p99 latency: (\d+)", done.stdout)
     assert done.returncode == 0 and found, f"{done.args} exited with {done.returncode}:\n{done.stdout}{done.stderr}"
     return Report(int(found[1]), float(found[2]), int(found[3]) / 1e6)
