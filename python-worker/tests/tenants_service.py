@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import time
 from pathlib import Path
 
@@ -12,7 +13,7 @@ from mosec.mixin import OpenAIEmbeddingsMixin
 
 
 class Tenants(Worker):
-    """An item is the name of its tenant. The tenant with the path of a file removes it, and crashes."""
+    """An item is the name of its tenant. The tenant with the path of a file removes it, and is killed."""
 
     @batch_key
     def tenant(self, item):
@@ -26,7 +27,7 @@ class Tenants(Worker):
             raise OSError("cannot load")
         if tenant.startswith("/") and Path(tenant).exists():
             Path(tenant).unlink()
-            os._exit(1)
+            os.kill(os.getpid(), signal.SIGKILL)  # after an exit, a request that ran alone would fail (ADR 4)
         time.sleep(600 if tenant == "slow" else 0.005)
         return [[tenant, context.key_name] for context in ctx]
 
