@@ -1,4 +1,4 @@
-# One target for each test suite. CONTRIBUTING.md says what they need.
+# One target for each test suite. tests/SUITES.md says what they need.
 
 # Only the command line sets these, because their names are common in environments. FULL=1 selects the long form of a suite.
 PACKAGE :=

@@ -1,4 +1,4 @@
-# Runs the make targets of CONTRIBUTING.md and docs/guides/releases.md. It publishes nothing: the files of a release are
+# Runs the make targets of tests/SUITES.md and docs/guides/releases.md. It publishes nothing: the files of a release are
 # attached to the run, and the images are only built.
 name: CI
 
