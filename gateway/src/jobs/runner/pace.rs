@@ -34,7 +34,7 @@ pub(super) struct Capacity {
     pub(super) usable: usize,
     /// Further batches that the replicas accept now.
     pub(super) credits: usize,
-    /// Requests that should start together. At least 1.
+    /// Requests that should start together, because a smaller batch would wait for `max_wait`. At least 1.
     pub(super) batch: usize,
     /// The largest batch of the later stages. At least 1.
     pub(super) later_batch: usize,
