@@ -44,9 +44,9 @@ def error(method, request, **options):
 
 def deploy(cluster, name, revision="old", **settings):
     stage = {"name": "probe", "worker": "admission:Probe", "env": {"REVISION": revision}, "timeout": "10m"}
-    route = {"path": f"/v2/models/{name}", "protocol": "open_inference"}
-    manifest = {"name": name, "source": SCRIPT.parent, "stages": [stage], "routes": [route], "timeout": "10m"}
-    cluster.deploy(manifest | settings)
+    route = {"path": f"/v2/models/{name}", "protocol": "open_inference", "jobs": name == "open"}
+    manifest = {"pipeline": name, "source": SCRIPT.parent, "stages": [stage], "routes": [route], "timeout": "10m"}
+    cluster.deploy(manifest | {"max_request_size": "1MiB"} | settings)
 
 
 def counted(cluster, pipeline, status):
@@ -60,9 +60,13 @@ def own():
     with Cluster() as cluster:
         cluster.start(gateways=0)
         traces = {"MOSEC_OTLP_ENDPOINT": f"http://{free_address()}"}
-        cluster.start_gateway(1, "--access-log", "--compression", env=traces)
+        cluster.start_gateway(1, "--data-dir=jobs", "--access-log", "--compression", "--body-mib=8", env=traces)
         cluster.wait_until_ready()
-        deploy(cluster, "open", max_request_size="1MiB")
+        with connect(cluster) as channel:
+            stub = GRPCInferenceServiceStub(channel)
+            assert not stub.ServerReady(messages.ServerReadyRequest()).ready
+            assert error(stub.ModelInfer, message("open")).startswith("UNIMPLEMENTED: gRPC is only served for")
+        deploy(cluster, "open")
         yield cluster
 
 
@@ -77,11 +81,14 @@ def test_keys_and_their_limits(own, stub):
         return [("authorization", "Bearer " + own.mosectl("key", "create", f"--name={name}", *flags))]
 
     once, other = key("once", "--rate=1/h"), key("other", "--pipelines=open")
-    deploy(own, "closed", keys="required")
+    deploy(own, "closed", keys="required", max_request_size="6MiB")
+    # The gateway has no memory for two copies of this.
+    large = message("closed", padding="x" * (5 << 20))
+    assert "the limit is 1048576 bytes" in error(stub.ModelInfer, large)
     assert error(stub.ModelInfer, message("closed")).startswith("UNAUTHENTICATED: an API key is required")
     assert error(stub.ModelConfig, messages.ModelConfigRequest(name="closed")).startswith("UNAUTHENTICATED")
     assert error(stub.ModelInfer, message("closed"), metadata=other).startswith("PERMISSION_DENIED")
-    assert facts(stub, "closed", metadata=once)
+    assert stub.ModelInfer(large, metadata=once)
     assert error(stub.ModelInfer, message("closed"), metadata=once).startswith("RESOURCE_EXHAUSTED")
     assert stub.ModelReady(messages.ModelReadyRequest(name="closed")).ready
     assert "API key" in json.loads(fetch(f"{own.url}/v2/models/closed/infer", body()).body)["error"]
@@ -121,7 +128,13 @@ def test_a_stopped_pipeline_is_ready_and_a_call_starts_it(own, stub):
     wait_until(lambda: own.json("describe", "idle")["revisions"][0]["activity"] == "stopped", "the pipeline stops")
     wait_until(lambda: stub.ModelReady(messages.ModelReadyRequest(name="idle")).ready, "the model is ready")
     assert fetch(f"{own.url}/v2/models/idle/versions/1/ready").status == 200
-    assert facts(stub, "idle")
+    assert facts(stub, "idle", timeout=100)["remaining"] < 110
+
+
+def test_only_requests_of_http_become_jobs(own, stub):
+    assert facts(stub, "open", metadata=[("prefer", "respond-async")])
+    job = fetch(f"{own.url}/v2/models/open/infer", body(), {"prefer": "respond-async"}).headers["location"]
+    wait_until(lambda: b'"facts"' in fetch(f"{own.url}{job}/result").body, "the job has a result")
 
 
 def test_a_canary_gets_its_share_and_its_header(own, stub):

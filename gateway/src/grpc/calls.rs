@@ -58,6 +58,7 @@ impl Call<'_> {
         let table = self.shared.router.routes.load();
         let is_healthy = match method {
             "ServerLive" => true,
+            "ServerReady" if table.tensors.by_name.is_empty() => false,
             "ServerReady" => are_ready(self.shared, table.tensors.by_name.values()),
             "ModelReady" => table
                 .tensors
@@ -88,17 +89,14 @@ impl Call<'_> {
 
     async fn infer(&mut self) -> Result<HttpResponse, Refusal> {
         let (shared, limit) = (self.shared, self.limit_for_client()?);
-        let message = wire::read(shared, self.request, limit).await?;
+        shared.admission.reserve(&mut self.request.permits)?;
+        // The message and its copy share a permit. With two, a large call would wait for itself.
+        let mut permit = MemoryPermit::default();
+        let message = wire::read(shared, self.request, limit, &mut permit).await?;
         let size = message.len();
         let mut message = translate::decode(message)?;
-        let admitted = self
-            .admit(
-                Method::POST,
-                &message.model_name,
-                &message.model_version,
-                "/infer",
-            )
-            .await?;
+        let (name, version) = (&message.model_name, &message.model_version);
+        let admitted = self.admit(Method::POST, name, version, "/infer").await?;
         let id = std::mem::take(&mut message.id);
         let typed: usize = message
             .inputs
@@ -107,23 +105,18 @@ impl Call<'_> {
             .map(Bytes::len)
             .sum();
         let form = compute(typed * TYPED_COST, move || Ok(BinaryForm::new(message)?)).await?;
-        let mut permit = MemoryPermit::default();
         let reserved = match form.size as u64 <= admitted.route.pipeline.max_request_bytes {
-            true => shared.body_memory.grow(&mut permit, form.size).await,
+            true => shared.body_memory.grow(&mut permit, size + form.size).await,
             false => Err(ErrorCode::BodyTooLarge),
         };
         if let Err(code) = reserved {
-            let reply = request::reject(
-                shared,
-                &admitted.route,
-                admitted.id,
-                &self.request.head,
-                code.into(),
-            );
+            let Admitted { route, id } = admitted;
+            let reply = request::reject(shared, &route, id, &self.request.head, code.into());
             return Err(Refusal(Box::new(reply.response)));
         }
         let write = move || Ok((form.write()?, permit));
-        let ((body, json_bytes), permit) = compute(size + typed * TYPED_COST, write).await?;
+        let ((body, json_bytes), mut permit) = compute(size + typed * TYPED_COST, write).await?;
+        permit.shrink(body.len());
         self.request.head.headers.insert(JSON_LENGTH, json_bytes.into());
         self.request.body = RequestBody::Read(permit.attach_to(body));
 
@@ -157,7 +150,8 @@ impl Call<'_> {
     }
 
     async fn read_model(&mut self) -> Result<Model, Refusal> {
-        let message = wire::read(self.shared, self.request, MAX_OUTLINE_BYTES as u64).await?;
+        let mut permit = MemoryPermit::default();
+        let message = wire::read(self.shared, self.request, MAX_OUTLINE_BYTES as u64, &mut permit).await?;
         Model::decode(message).map_err(|error| error.to_string().into())
     }
 
@@ -169,14 +163,8 @@ impl Call<'_> {
         version: &str,
         end: &str,
     ) -> Result<Admitted, Refusal> {
-        let found = self
-            .shared
-            .router
-            .routes
-            .load()
-            .tensors
-            .find(name, version)
-            .map(|_| ());
+        let router = &self.shared.router;
+        let found = router.routes.load().tensors.find(name, version).map(|_| ());
         found.map_err(|text| Refusal::new(ErrorCode::UnknownRoute, text))?;
         let head = &mut self.request.head;
         head.uri = [TENSOR_MODELS_PATH, name, end]
@@ -193,13 +181,9 @@ impl Call<'_> {
 
     /// Returns the headers and the body of the worker's result.
     async fn run(&mut self, mut admitted: Admitted) -> Result<(HeaderMap, Bytes), Refusal> {
-        let remaining = self
-            .deadline
-            .map(|end| end.saturating_duration_since(Instant::now()) + DEADLINE_MARGIN);
-        if let Some(remaining) = remaining.filter(|&time| time < admitted.route.timeout) {
-            // With this copy of the route, queues and workers get the deadline.
-            Arc::make_mut(&mut admitted.route).timeout = remaining;
-        }
+        admitted.route = admitted
+            .route
+            .with_deadline(self.deadline.map(|end| end + DEADLINE_MARGIN));
         let response = request::run(self.shared, admitted, self.request).await.response;
         self.request.body = RequestBody::default();
         if !response.status().is_success() {

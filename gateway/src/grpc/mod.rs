@@ -37,6 +37,11 @@ pub(crate) fn is_call(head: &Parts) -> bool {
     head.version == Version::HTTP_2 && head.method == Method::POST && has_messages(&head.headers)
 }
 
+/// Returns whether a request is a call of the protocol, which cannot become a job.
+pub(crate) fn is_inference(head: &Parts) -> bool {
+    is_call(head) && head.uri.path().starts_with(SERVICE)
+}
+
 fn has_messages(headers: &HeaderMap) -> bool {
     let rest = headers
         .get(CONTENT_TYPE)
@@ -60,8 +65,11 @@ pub(crate) fn handle<'a>(shared: &'a Arc<Shared>, request: &'a mut Inbound) -> B
 
 async fn serve(shared: &Arc<Shared>, request: &mut Inbound) -> Result<HttpResponse, Refusal> {
     let uri = request.head.uri.clone();
-    let has_models = !shared.router.routes.load().tensors.by_name.is_empty();
-    let Some(method) = uri.path().strip_prefix(SERVICE).filter(|_| has_models) else {
+    let Some(method) = uri
+        .path()
+        .strip_prefix(SERVICE)
+        .filter(|_| is_served(shared, uri.path()))
+    else {
         return Box::pin(pass_on(shared, request)).await;
     };
     let deadline = wire::timeout(&request.head.headers).map(|time| Instant::now() + time);
@@ -82,6 +90,14 @@ async fn serve(shared: &Arc<Shared>, request: &mut Inbound) -> Result<HttpRespon
         () = expiry => Err(Refusal::new(ErrorCode::DeadlineExceeded, "Deadline Exceeded")),
         result = call.serve(method) => result,
     }
+}
+
+/// Without models, only the checks of health are served, because clients poll them during the first deployment.
+fn is_served(shared: &Shared, path: &str) -> bool {
+    let table = shared.router.routes.load();
+    let has_route = |path| table.find(path).is_some() || table.candidates(path).is_some();
+    !table.tensors.by_name.is_empty()
+        || (path.ends_with("Ready") || path.ends_with("Live")) && !has_route(path) && !has_route("/v2")
 }
 
 /// Handles a call like any other request, because a route may implement it. Explains a response that is not gRPC.

@@ -21,7 +21,7 @@ use crate::http::response::{self, HttpResponse};
 use crate::http::response_body::ResponseBody;
 use crate::limits::body_memory::MemoryPermit;
 use crate::request::inbound::Inbound;
-use crate::request::receive::read_early;
+use crate::request::receive;
 use crate::shared::Shared;
 
 pub(super) const MIME: &str = "application/grpc";
@@ -71,7 +71,12 @@ pub(super) fn timeout(headers: &HeaderMap) -> Option<Duration> {
 }
 
 /// Reads the only message of a call, within the limits for all bodies.
-pub(super) async fn read(shared: &Shared, request: &mut Inbound, max_bytes: u64) -> Result<Bytes, Refusal> {
+pub(super) async fn read(
+    shared: &Shared,
+    request: &mut Inbound,
+    max_bytes: u64,
+    permit: &mut MemoryPermit,
+) -> Result<Bytes, Refusal> {
     let explain = |code: ErrorCode| match code {
         ErrorCode::BodyTooLarge => {
             Refusal::new(code, format!("{}: {}", code.text(), hint::of_size(max_bytes)))
@@ -79,9 +84,9 @@ pub(super) async fn read(shared: &Shared, request: &mut Inbound, max_bytes: u64)
         _ => code.into(),
     };
     let limit = usize::try_from(max_bytes).unwrap_or(usize::MAX);
-    let body = read_early(shared, request, limit.saturating_add(PREFIX_BYTES))
-        .await
-        .map_err(explain)?;
+    let with_prefix = limit.saturating_add(PREFIX_BYTES);
+    let body = receive::read(shared, request, with_prefix, None, permit, || Ok(())).await;
+    let body = body.map_err(explain)?.to_bytes();
     request.body = Default::default();
     let is_compressed = match body.split_first_chunk::<PREFIX_BYTES>() {
         Some((&[flag @ (0 | 1), a, b, c, d], rest))
@@ -110,11 +115,8 @@ pub(super) async fn read(shared: &Shared, request: &mut Inbound, max_bytes: u64)
             ));
         }
     };
-    let mut permit = MemoryPermit::default();
-    let plain = compressor
-        .decompress_request(coding, message, limit, &shared.body_memory, &mut permit)
-        .await;
-    Ok(permit.attach_to(plain.map_err(explain)?))
+    let plain = compressor.decompress_request(coding, message, limit, &shared.body_memory, permit);
+    plain.await.map_err(explain)
 }
 
 /// Creates the response of a call that has succeeded. The headers become its metadata.

@@ -117,7 +117,7 @@ fn respond(
             Some(response) => (response, None),
             None if head_bytes(head) > MAX_HEAD_BYTES as usize => (reject_head(), None),
             None => match shared.clients.admit_request(request.origin.peer, &head.headers) {
-                Ok(permit) if jobs::is_for_jobs(&shared, head) => {
+                Ok(permit) if jobs::is_for_jobs(&shared, head) && !grpc::is_inference(head) => {
                     (jobs::handle(&shared, &mut request).await, permit)
                 }
                 Ok(permit) if grpc::is_call(head) => (grpc::handle(&shared, &mut request).await, permit),

@@ -90,7 +90,8 @@ async fn hold(
     Ok((
         shared
             .router
-            .select_successor(route, &request.head.method, &request.head.headers)?,
+            .select_successor(route, &request.head.method, &request.head.headers)?
+            .with_deadline(route.client_deadline),
         waited,
     ))
 }

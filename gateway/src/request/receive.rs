@@ -113,7 +113,8 @@ pub(super) fn max_bytes(route: &Route, is_compressed: bool) -> usize {
     limit.saturating_add(if is_compressed { limit / 1024 + 1024 } else { 0 })
 }
 
-async fn read(
+/// Reads a body within the limits of its client. Unlike the other functions, it needs no place in the gateway.
+pub(crate) async fn read(
     shared: &Shared,
     request: &mut Inbound,
     max_bytes: usize,

@@ -57,6 +57,8 @@ pub(crate) struct Route {
     pub(crate) strip: String,
     /// Maximum time from the arrival of a request to its response, or until it has a connection to a replica.
     pub(crate) timeout: Duration,
+    /// Only set in the copy for one request, by [`Self::with_deadline`].
+    pub(crate) client_deadline: Option<Instant>,
     /// Maximum time without data on a connection to a replica.
     pub(crate) max_silence: Duration,
     /// Names of the request headers that the stages need.
@@ -138,6 +140,18 @@ impl Route {
         let route = self.pipeline.route(self.index);
         let stages = route.into_iter().flat_map(|route| &route.stages);
         stages.filter_map(|&stage| self.pipeline.stage(stage))
+    }
+
+    /// Returns a copy with a shorter timeout if the client waits less long. Other requests thus need no field for this.
+    pub(crate) fn with_deadline(mut self: Arc<Self>, deadline: Option<Instant>) -> Arc<Self> {
+        let remaining = deadline.map(|end| end.saturating_duration_since(Instant::now()));
+        if let Some(remaining) =
+            remaining.filter(|&time| time < self.timeout || self.pipeline.idle_timeout.is_some())
+        {
+            let copy = Arc::make_mut(&mut self);
+            (copy.timeout, copy.client_deadline) = (copy.timeout.min(remaining), deadline);
+        }
+        self
     }
 
     /// Returns the names for the access log.
@@ -268,6 +282,7 @@ pub(super) fn routes_of<'a>(
                 jobs: route.jobs,
                 strip: route.strip.trim_end_matches('/').to_owned(),
                 timeout: pipeline.timeout_of(route),
+                client_deadline: None,
                 max_silence: match kind {
                     RouteKind::Engine => last_stage.timeout,
                     // Workers apply their timeout to each part, and may send nothing until the response is complete.
