@@ -167,11 +167,11 @@ def test_metrics_traces_and_the_access_log_have_each_call(own, stub):
     ("path", "data", "status", "text"),
     [
         ("open/infer", None, 405, "use POST"),
-        ("open", b"{}", 405, "use GET"),
+        ("open", b"{}", 405, "/v2/models/open/infer"),
         ("open/versions/2/ready", None, 404, "no version '2'"),
         ("open/stats", None, 404, "not supported"),
         pytest.param("missing/infer", bytes(2 << 20), 404, "unknown model 'missing'", id="unknown"),
-        pytest.param("open/infer", bytes(2 << 20), 413, "1048576 bytes", id="large"),
+        pytest.param("open/infer", bytes(2 << 20), 413, "1048576 bytes: raise", id="large"),
         pytest.param("open/infer", body(status=409, text="busy"), 409, "busy", id="worker"),
     ],
 )

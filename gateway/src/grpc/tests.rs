@@ -199,7 +199,7 @@ fn parameters_keep_their_values() {
 fn a_timeout_has_a_unit() {
     let parse = |text: &str| {
         let mut headers = HeaderMap::new();
-        headers.insert("grpc-timeout", text.parse().unwrap());
+        headers.insert("grpc-timeout", text.as_bytes().try_into().unwrap());
         wire::timeout(&headers)
     };
     for (text, millis) in [

@@ -292,6 +292,9 @@ fn name_limit(code: ErrorCode, format: ErrorFormat, route: &Route, config: &Conf
             pipeline.name, route.path
         ),
         _ if format == ErrorFormat::Text => return None,
+        ErrorCode::BodyTooLarge if route.has_tensors => {
+            format!("{text}: {}", hint::of_size(pipeline.max_request_bytes))
+        }
         ErrorCode::BodyTooLarge => format!("{text}: the limit is {} bytes", pipeline.max_request_bytes),
         ErrorCode::QueueFull => format!("{text}: the limit is {} waiting requests", pipeline.capacity),
         ErrorCode::UnsupportedCoding => "the content-encoding is not supported: use gzip or zstd".into(),

@@ -27,7 +27,10 @@ pub(super) fn prepare(shared: &Shared, route: &Route, head: &mut Parts) -> Optio
         _ => &[Method::GET, Method::HEAD],
     };
     if !methods.contains(&head.method) {
-        return Some(errors::method_not_allowed(head, methods, ErrorFormat::Tensors).into());
+        let mut response = errors::method_not_allowed(head, methods, ErrorFormat::Text);
+        let text = format!("use POST for {}/infer, and GET for the other paths", route.path);
+        *response.body_mut() = Bytes::from(text).into();
+        return Some(ErrorFormat::Tensors.apply(response, "").into());
     }
     match call {
         Call::Config => head.headers.insert(MODEL_CONFIG, HeaderValue::from_static("1")),
