@@ -60,7 +60,7 @@ def own():
     with Cluster() as cluster:
         cluster.start(gateways=0)
         traces = {"MOSEC_OTLP_ENDPOINT": f"http://{free_address()}"}
-        cluster.start_gateway(1, "--data-dir=jobs", "--access-log", "--compression", "--body-mib=8", env=traces)
+        cluster.start_gateway(1, "--job-store=jobs.db", "--access-log", "--compression", "--body-mib=8", env=traces)
         cluster.wait_until_ready()
         with connect(cluster) as channel:
             stub = GRPCInferenceServiceStub(channel)
