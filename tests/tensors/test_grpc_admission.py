@@ -215,4 +215,4 @@ def test_an_engine_with_only_grpc_fails_at_its_start(tmp_path, place):
     script = tmp_path / "engine.py"
     script.write_text(f"import mosec\nserver = mosec.Server()\nserver.append_engine({command!r})\nserver.run()\n")
     with Program(tmp_path, script, "--address", "127.0.0.1", "--port", 0) as program:
-        assert "the engine speaks only gRPC" in program.result(1)
+        assert "the engine offers only gRPC" in program.result(1)

@@ -19,7 +19,7 @@ use crate::shared::Shared;
 /// Maximum size of a worker's error. It may quote the request.
 const MAX_ERROR_BYTES: usize = 1 << 20;
 
-/// Tells the worker what the path asks for. Returns a response if the method or the coding is wrong.
+/// Sets the header for the call in the path. Returns a response if the method or the coding is wrong.
 pub(super) fn prepare(shared: &Shared, route: &Route, head: &mut Parts) -> Option<Box<HttpResponse>> {
     let call = Target::parse(head.uri.path())?.call;
     let methods: &[Method] = match call {

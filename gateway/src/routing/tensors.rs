@@ -6,7 +6,7 @@ use mosec_types::spec::TENSOR_MODELS_PATH;
 
 use super::weighted::{PathRoutes, WeightedRoute};
 
-/// What a client asks of a model.
+/// The kind of a request to a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Call {
     Metadata,

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{PipelineSpec, Problems, RouteSpec};
+use super::{PipelineSpec, Problems};
 use crate::units::parse_choice;
 
 /// Precedes the name of a model in the path of its route.
@@ -22,13 +22,6 @@ impl FromStr for Protocol {
 
     fn from_str(text: &str) -> Result<Self, String> {
         parse_choice(text, &[("open_inference", Self::OpenInference)])
-    }
-}
-
-impl RouteSpec {
-    /// Returns the path to which clients send their data.
-    pub fn request_path(&self) -> String {
-        self.path.clone() + self.protocol.map_or("", |_| "/infer")
     }
 }
 

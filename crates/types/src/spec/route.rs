@@ -144,6 +144,11 @@ impl RouteSpec {
         }
     }
 
+    /// Returns the path to which clients send their data.
+    pub fn request_path(&self) -> String {
+        self.path.clone() + self.protocol.map_or("", |_| "/infer")
+    }
+
     /// Returns the HTTP methods that the route accepts, without `HEAD`.
     pub fn accepted_methods(&self) -> impl Iterator<Item = &str> {
         let default = self.methods.is_empty().then_some("POST");

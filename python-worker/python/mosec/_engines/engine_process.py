@@ -193,7 +193,7 @@ def _wait_until_ready(
             return None
         if problem == _ONLY_HTTP2:
             return (
-                "the engine speaks only gRPC or HTTP/2, but engines need HTTP/1.1: pass {port} or {socket} to its "
+                "the engine offers only gRPC or HTTP/2, but engines need HTTP/1.1: pass {port} or {socket} to its "
                 "option for HTTP, or serve the model with TensorMixin, which accepts gRPC"
             )
         time.sleep(_START_INTERVAL)
