@@ -128,7 +128,7 @@ impl Call<'_> {
         let result = json_bytes
             .and_then(|bytes| translate::to_response(body, bytes, id))
             .ok_or_else(invalid_result)?;
-        compute(size, move || wire::respond(&result, headers)).await
+        compute(size, move || wire::respond_with_tensors(result, headers)).await
     }
 
     /// Returns the limit for a message whose model is not known yet, unless the client may use no model.

@@ -230,3 +230,33 @@ fn an_error_keeps_its_text_and_is_repeated_only_if_that_is_safe() {
         assert_eq!((status.code(), status.message()), (code, text));
     }
 }
+
+#[tokio::test]
+async fn a_response_is_the_same_whether_its_tensors_are_copied_or_not() {
+    for sizes in [
+        &[][..],
+        &[0],
+        &[64],
+        &[600_000],
+        &[8, 70_000],
+        &[70_000, 8],
+        &[70_000, 80_000],
+    ] {
+        let mut message = super::messages::InferResponse::default();
+        message.id = "a".into();
+        message.raw_output_contents = sizes
+            .iter()
+            .map(|&size| (0..size).map(|at: usize| at as u8).collect())
+            .collect();
+        let expected = message.encode_to_vec();
+        let response = wire::respond_with_tensors(message, HeaderMap::new())
+            .ok()
+            .unwrap();
+        let body = http_body_util::BodyExt::collect(response.into_body())
+            .await
+            .unwrap()
+            .to_bytes();
+        assert_eq!(body[1..5], (expected.len() as u32).to_be_bytes());
+        assert!(body[5..] == expected, "{sizes:?}");
+    }
+}

@@ -13,12 +13,13 @@ use mosec_types::text::first_bytes;
 use prost::Message;
 use tonic::{Code, Status};
 
+use super::messages::InferResponse;
 use crate::access_log;
 use crate::http::compression::ContentCoding;
 use crate::http::errors::{self, X_SHOULD_RETRY};
 use crate::http::hint;
 use crate::http::response::{self, HttpResponse};
-use crate::http::response_body::ResponseBody;
+use crate::http::response_body::{MAX_UNWATCHED_BYTES, ResponseBody};
 use crate::limits::body_memory::MemoryPermit;
 use crate::request::inbound::Inbound;
 use crate::request::receive;
@@ -28,6 +29,10 @@ pub(super) const MIME: &str = "application/grpc";
 pub(super) const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 /// A flag for compression, and the length of the message.
 const PREFIX_BYTES: usize = 5;
+/// The field `raw_output_contents` has the number 6, and a length.
+const RAW_OUTPUT_KEY: u8 = (6 << 3) | 2;
+/// For a smaller tensor, a copy is cheaper than a further frame.
+const MIN_TAIL_BYTES: usize = 64 * 1024;
 /// Clients accept 8 KiB of metadata, and the encoding can triple a text.
 const MAX_TEXT_BYTES: usize = 2048;
 
@@ -120,14 +125,43 @@ pub(super) async fn read(
 }
 
 /// Creates the response of a call that has succeeded. The headers become its metadata.
-pub(super) fn respond(message: &impl Message, mut headers: HeaderMap) -> Result<HttpResponse, Refusal> {
-    let length = message.encoded_len();
+pub(super) fn respond(message: &impl Message, headers: HeaderMap) -> Result<HttpResponse, Refusal> {
+    respond_with_tail(message, &[], Bytes::new(), headers)
+}
+
+/// Like [`respond`], but does not copy the last tensor if it is the only large part. A stream watches only one for a stall.
+pub(super) fn respond_with_tensors(
+    mut message: InferResponse,
+    headers: HeaderMap,
+) -> Result<HttpResponse, Refusal> {
+    let length = message.encoded_len() + PREFIX_BYTES;
+    let is_tail =
+        |last: &mut Bytes| last.len() >= MIN_TAIL_BYTES && length - last.len() <= MAX_UNWATCHED_BYTES;
+    let Some(tail) = message.raw_output_contents.pop_if(is_tail) else {
+        return respond(&message, headers);
+    };
+    let mut field = vec![RAW_OUTPUT_KEY];
+    prost::encode_length_delimiter(tail.len(), &mut field).or(Err(ErrorCode::Internal))?;
+    respond_with_tail(&message, &field, tail, headers)
+}
+
+/// `field`: the key and the length of a further field of the message, whose value is `tail`.
+fn respond_with_tail(
+    message: &impl Message,
+    field: &[u8],
+    tail: Bytes,
+    mut headers: HeaderMap,
+) -> Result<HttpResponse, Refusal> {
+    let length = message.encoded_len() + field.len();
     let mut body = Vec::with_capacity(PREFIX_BYTES + length);
     body.put_u8(0);
-    body.put_u32(u32::try_from(length).or(Err(ErrorCode::Worker))?);
+    body.put_u32(u32::try_from(length + tail.len()).or(Err(ErrorCode::Worker))?);
     message.encode(&mut body).or(Err(ErrorCode::Internal))?;
+    body.extend_from_slice(field);
     let trailers = Frame::trailers(HeaderMap::from_iter([(STATUS, HeaderValue::from_static("0"))]));
-    let frames = BodyStream::new(ResponseBody::from(Bytes::from(body))).chain(stream::iter([Ok(trailers)]));
+    let frames = stream::iter([body.into(), tail])
+        .flat_map(|piece| BodyStream::new(ResponseBody::from(piece)))
+        .chain(stream::iter([Ok(trailers)]));
     let mut response = HttpResponse::new(ResponseBody::File(Box::pin(StreamBody::new(frames))));
     headers.remove(CONTENT_LENGTH);
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(MIME));

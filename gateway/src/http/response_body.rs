@@ -40,7 +40,7 @@ pub(crate) struct FullBody {
 const CHUNK_BYTES: usize = 64 * 1024;
 /// Maximum size of a body that is not watched. A connection has at most 200 streams, so such bodies need
 /// little memory even if its client does not read them.
-const MAX_UNWATCHED_BYTES: usize = 1024;
+pub(crate) const MAX_UNWATCHED_BYTES: usize = 1024;
 
 impl FullBody {
     fn next_chunk(&mut self) -> Option<Bytes> {

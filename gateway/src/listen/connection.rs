@@ -37,6 +37,8 @@ const MAX_HEAD_BYTES: u32 = 64 * 1024;
 const MAX_STREAMS: u32 = 200;
 /// With the default of 16 KiB, each frame of a large tensor costs a system call. A frame must arrive within `body_idle_timeout`.
 const TENSOR_FRAME_BYTES: u32 = 256 * 1024;
+/// The calls of a gRPC client share one connection, and the default of 1 MiB has room for only one image.
+const TENSOR_WINDOW_BYTES: u32 = 4 << 20;
 /// Interval and timeout of the pings that detect broken HTTP/2 connections.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
@@ -61,7 +63,10 @@ pub(super) async fn serve_connection(
     });
     let mut builder = http_builder(&shared.config);
     if !shared.router.routes.load().tensors.by_name.is_empty() {
-        builder.http2().max_frame_size(TENSOR_FRAME_BYTES);
+        builder
+            .http2()
+            .max_frame_size(TENSOR_FRAME_BYTES)
+            .initial_connection_window_size(TENSOR_WINDOW_BYTES);
     }
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     tokio::pin!(connection);
