@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from test_groups import LISTS, values
 from test_loop import INFERENCE, make_worker
 
-from mosec import Context, _progress, batch_key
+from mosec import Context, _progress, batch_key, context
 from mosec._batching import grouped_batch
 from mosec._batching.batch_loop import BatchLoop
 from mosec._batching.forward import Forward
@@ -231,3 +231,14 @@ async def async_key(_self, item):
 def test_mistakes_name_their_remedy(mistake, remedy):
     with pytest.raises(TypeError, match=remedy):
         mistake()
+
+
+def test_a_worker_that_reads_headers_but_lists_none_is_warned_once(monkeypatch):
+    monkeypatch.setattr(context, "internal_logger", Mock(return_value=(logger := Mock())))
+    context._warn_of_unlisted_headers.cache_clear()
+    request = RequestState(7, b"x-tenant:acme\n")
+    assert Context().headers == {}
+    assert Context(request, ["x-tenant"]).headers == {"x-tenant": "acme"}
+    logger.warning.assert_not_called()
+    assert Context(request).headers == Context(request).headers == {}
+    logger.warning.assert_called_once()

@@ -1,5 +1,6 @@
 """Request metadata for `forward`: id, path, method, query, headers, deadline, cancellation and jobs."""
 
+import functools
 import math
 import time
 from collections.abc import Collection, Mapping, Sequence
@@ -9,6 +10,7 @@ from urllib.parse import parse_qsl, unquote
 
 from mosec import _progress, _traces
 from mosec._old_names import context_arguments
+from mosec.log import internal_logger
 
 # `ITEM_ROUTE_SHIFT` of crates/shm-ring/src/descriptor.rs.
 _ROUTE_SHIFT = 16
@@ -136,6 +138,8 @@ class Context:
         semicolons.
         """
         if self._headers is None:
+            if not self._header_names and self._state.request_id():
+                _warn_of_unlisted_headers()
             self._headers = MappingProxyType(_parse_headers(self._state.headers(), self._header_names))
         return self._headers
 
@@ -173,6 +177,11 @@ class Context:
 
     def __repr__(self) -> str:
         return f"<Context of request {self.request_id}>"
+
+
+@functools.cache
+def _warn_of_unlisted_headers() -> None:
+    internal_logger().warning("`ctx.headers` is empty: list the names in `request_headers` of the worker's class")
 
 
 def _parse_headers(lines: bytes, names: Collection[str]) -> dict[str, str]:
