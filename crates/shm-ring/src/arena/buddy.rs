@@ -1,8 +1,7 @@
 //! A buddy allocator for the blocks of a segment. Its state is in the agent's private memory.
 //!
 //! The state is a complete binary tree. Each node stores the size of the largest free block below it, so allocating or
-//! freeing a block only visits one path of the tree. If both halves of a block are free, they become one free block
-//! immediately.
+//! freeing a block only visits one path of the tree. If both halves of a block are free, they become one free block.
 
 /// Size of the smallest block. This is enough for a short response and its table.
 pub(crate) const MIN_BLOCK_BYTES: usize = 1024;
@@ -12,6 +11,9 @@ pub(crate) const MIN_BLOCK_BYTES: usize = 1024;
 const MAX_ORDER: u8 = 21;
 pub(crate) const MAX_BLOCK_BYTES: usize = MIN_BLOCK_BYTES << MAX_ORDER;
 
+/// Only blocks at the start of a segment become spare, because reusing another one could keep a large block split.
+const SPARE_AREA_BYTES: usize = 16 * MIN_BLOCK_BYTES;
+
 /// Allocates the blocks of one segment. A block of order `n` has `MIN_BLOCK_BYTES << n` bytes.
 #[derive(Debug, Clone)]
 pub(crate) struct BuddyAllocator {
@@ -20,6 +22,9 @@ pub(crate) struct BuddyAllocator {
     tree: Vec<u8>,
     /// Order of the whole segment.
     segment_order: u8,
+    /// Offsets of smallest blocks that are free, but not merged until a larger block is needed. In an idle segment, each
+    /// short request would otherwise split and merge all levels.
+    spare: Vec<usize>,
 }
 
 /// Returns the order of the smallest block with at least `bytes` bytes, or `None` if no block is that large.
@@ -46,11 +51,21 @@ impl BuddyAllocator {
             let depth = u8::try_from(node.ilog2()).expect("a tree of usize nodes is at most 64 deep");
             *largest = segment_order - depth + 1;
         }
-        Self { tree, segment_order }
+        Self {
+            tree,
+            segment_order,
+            spare: Vec::new(),
+        }
     }
 
     /// Allocates a block, and returns its offset in bytes. Returns `None` if no block of this size is free.
     pub(crate) fn alloc(&mut self, order: u8) -> Option<usize> {
+        while let Some(offset) = self.spare.pop() {
+            if order == 0 {
+                return Some(offset);
+            }
+            self.merge(offset, 0);
+        }
         let wanted = order + 1;
         if self.tree[1] < wanted {
             return None;
@@ -70,6 +85,15 @@ impl BuddyAllocator {
 
     /// Frees a block that was allocated by [`BuddyAllocator::alloc`].
     pub(crate) fn free(&mut self, offset: usize, order: u8) {
+        if order == 0 && offset < SPARE_AREA_BYTES {
+            debug_assert!(!self.spare.contains(&offset), "the block is allocated");
+            self.spare.push(offset);
+        } else {
+            self.merge(offset, order);
+        }
+    }
+
+    fn merge(&mut self, offset: usize, order: u8) {
         let node = ((offset + block_bytes(self.segment_order)) / MIN_BLOCK_BYTES) >> order;
         debug_assert_eq!(self.tree[node], 0, "the block is allocated");
         self.tree[node] = order + 1;
