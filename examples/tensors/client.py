@@ -20,7 +20,7 @@ def embed(address: str, texts: list[str]) -> np.ndarray:
     with triton.InferenceServerClient(address) as client:
         states = client.infer("minilm", inputs).as_numpy("last_hidden_state")
     vectors = (states * arrays["attention_mask"][..., None]).sum(axis=1)
-    return vectors / np.linalg.norm(vectors, axis=1, keepdims=True)
+    return np.asarray(vectors / np.linalg.norm(vectors, axis=1, keepdims=True))
 
 
 def main() -> None:
