@@ -26,6 +26,11 @@ impl StatusBoard {
         self.changes.subscribe()
     }
 
+    /// Causes a heartbeat, although no worker has changed.
+    pub(crate) fn report_soon(&self) {
+        self.changes.send_modify(|_| {});
+    }
+
     /// Changes the status of a worker, and reports it. Creates the status if the worker is new.
     pub(crate) fn update(&self, stage: StageKey, replica: ReplicaId, change: impl FnOnce(&mut WorkerStatus)) {
         let mut workers = self.workers.lock();

@@ -163,6 +163,21 @@ def test_a_broken_replica_is_ejected_but_not_that_of_a_broken_tenant(site: Site)
     assert sum(response.status != 200 for response in run(4, site.send, TENANTS * 3)) <= 3
 
 
+@pytest.mark.parametrize("site", ["cluster"], indirect=True)
+def test_a_broken_replica_with_one_quiet_tenant_and_no_neighbor_is_restarted(site: Site) -> None:
+    site.serve("Single", replicas=2)
+    homes = site.homes()
+    quiet, others = TENANTS[0], [tenant for tenant in TENANTS if homes[tenant] != homes[TENANTS[0]]]
+    process, statuses = Path(f"/proc/{site.ask(quiet)['pid']}"), []
+    (site.directory / f"broken-{homes[quiet]}").touch()
+    assert [site.send(quiet).status for _ in range(3)] == [500] * 3
+    with Load(*[lambda: site.send(random.choice(others))] * 4, pause=0.01) as load:
+        load.wait_until(lambda: site.metric("failing_workers") == 1, "the ejection")
+        with Load(lambda: statuses.append(site.send(quiet).status), pause=1):
+            load.wait_until(lambda: not process.exists(), "the restart")
+    assert statuses.count(500) <= 2 < statuses.count(200)
+
+
 @pytest.mark.parametrize("site", ["script"], indirect=True)
 def test_broken_tenants_that_fail_mixed_batches_eject_no_replica(site: Site) -> None:
     site.serve("Mixed", replicas=2, max_batch_size=8)

@@ -26,6 +26,8 @@ const MAX_DOUBLINGS: u32 = 8;
 const BUSY_TRIAL_GAP: u32 = 64;
 /// Time after its rest from which a replica that waits for a trial would take the requests of another node.
 const STALE_AFTER: Duration = Duration::from_secs(5);
+/// Time in which a slow node that rests learns from its heartbeat that it is needed, and offers to take over.
+const OFFER_TIME: Duration = Duration::from_secs(2);
 
 pub(super) struct Doubt {
     /// The start of the doubt, the ejection or the last restart.
@@ -121,6 +123,10 @@ impl Doubt {
             Some(success) => success.max(self.last_failure) + EJECTED_REST,
             None => self.last_failure + self.rest,
         }
+    }
+
+    pub(super) fn is_new(&self, now: Instant) -> bool {
+        now < self.since + OFFER_TIME
     }
 
     pub(super) fn is_stale(&self, now: Instant) -> bool {

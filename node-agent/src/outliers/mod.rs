@@ -37,6 +37,10 @@ const KEPT: f64 = 63.0 / 64.0;
 const MAX_UTILIZATION: f64 = 0.8;
 /// Three missed heartbeats.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time between the reports of a node that has begun to fail, until another offers to take over.
+const URGENT_INTERVAL: Duration = Duration::from_millis(100);
+/// A key that keeps failing its trials works on other nodes if these have had this many successes, and no failure, in between.
+const CLEAN_RUN: u32 = 16;
 
 /// The requests that a replica gets, in the order in which replicas are picked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,6 +99,8 @@ pub(crate) struct Outliers {
     tally: Tally,
     /// The part of this node since its last report.
     unreported: Tally,
+    /// The time of that report, and whether it offered to take over. `None` once the next one is requested.
+    reported: Option<(Instant, bool)>,
     last_success: Option<Instant>,
     /// The recent share of batches with bad inputs. Failures on this node count once their replica has succeeded again.
     usual: f64,
@@ -205,26 +211,30 @@ impl Outliers {
     }
 
     fn record_failure(&mut self, replica: ReplicaId, mut attempt: Attempt, fault: Fault, now: Instant) {
+        let has_neighbor = self
+            .replicas
+            .iter()
+            .any(|(id, it)| *id != replica && it.is_trusted());
         if let Some(keys) = &mut self.failing_keys
             && let Some(key) = attempt.affinity.take()
             && let Some(record) = self.replicas.get_mut(&replica)
         {
             let key = keys.record_failure(key, now);
             if key.is_to_blame(record.last_success, now) {
+                // One is enough to show other nodes that a key fails here too.
+                self.unreported.failures = self.unreported.failures.max(1);
                 return;
             }
             if let Some(doubt) = record.doubt.as_mut().filter(|_| attempt.access == Access::Trial) {
-                doubt.repeated += u32::from(std::mem::replace(&mut key.was_tried, true));
+                let others = self.tally.since(record.tried_at);
+                let works_elsewhere = !has_neighbor && others.failures == 0 && others.successes >= CLEAN_RUN;
+                doubt.repeated += u32::from(std::mem::replace(&mut key.was_tried, true) && !works_elsewhere);
             }
         }
         // The successes of other nodes arrive late, and all replicas may fail by now.
         let usual = if self.has_alternative() { self.usual } else { 1.0 };
-        // A trial ignores affinity within the node, but not between nodes.
-        attempt.affinity.take_if(|_| {
-            self.replicas
-                .iter()
-                .any(|(id, it)| *id != replica && it.is_trusted())
-        });
+        // The trial of an engine ignores affinity within the node, but not between nodes.
+        attempt.affinity.take_if(|_| has_neighbor);
         let Some(record) = self.replicas.get_mut(&replica) else {
             return;
         };
@@ -374,18 +384,32 @@ impl Outliers {
         trusted.filter_map(move |it| it.pace.speed(it.places, now))
     }
 
-    /// Returns the report for the other nodes.
-    pub(crate) fn report(&mut self, now: Instant) -> Peers {
+    fn can_take_over(&self, now: Instant) -> bool {
         // Upstreams with little load prefer one node, so a replica on another may wait for its trial forever.
         let can_take_over = |record: &Record| match &record.doubt {
             Some(doubt) => doubt.is_stale(now) && doubt.is_trial_due(self.tally.since(record.tried_at), now),
             None => !record.is_spare && !record.detour.is_suspected(now),
         };
-        let can_take_over = self
-            .replicas
+        self.replicas
             .values()
             .filter(|it| it.places > 0)
-            .any(can_take_over);
+            .any(can_take_over)
+    }
+
+    /// Returns whether the next report should be sent now. A failing node may get all requests until it has the response.
+    pub(crate) fn take_urgency(&mut self, now: Instant) -> bool {
+        let mut doubts = self.replicas.values().filter_map(|it| it.doubt.as_ref());
+        let awaits_offer = !self.has_alternative() && doubts.any(|it| it.is_new(now));
+        let offers = self.can_take_over(now);
+        self.reported
+            .take_if(|(at, offered)| offers != *offered || awaits_offer && now >= *at + URGENT_INTERVAL)
+            .is_some()
+    }
+
+    /// Returns the report for the other nodes.
+    pub(crate) fn report(&mut self, now: Instant) -> Peers {
+        let can_take_over = self.can_take_over(now);
+        self.reported = Some((now, can_take_over));
         if let Some((_, peers)) = &mut self.peers {
             // Otherwise, two nodes could rely on each other.
             peers.can_take_over &= !can_take_over;

@@ -113,7 +113,12 @@ impl Stage {
     }
 
     fn send_heartbeat(&mut self, index: usize) {
-        if !self.has_leader || self.now < self.nodes[index].heartbeat {
+        let node = &mut self.nodes[index];
+        if node.outliers.take_urgency(self.now) {
+            // Heartbeats are at least 50 ms apart.
+            node.heartbeat -= Duration::from_millis(950);
+        }
+        if !self.has_leader || self.now < node.heartbeat {
             return;
         }
         let mut node = self.nodes.remove(index);
@@ -167,6 +172,33 @@ fn broken_replicas_are_ejected_and_restarted_until_they_recover() {
         stage.prefers_first = false;
         stage.run(4 + 260 / stage.rate as u32, |_| Verdict::Success);
         assert!(stage.nodes.iter().all(|node| node.outliers.ejected() == 0));
+    }
+}
+
+#[test]
+fn a_preferred_node_that_breaks_does_not_wait_for_its_next_heartbeat() {
+    // Slow nodes that rest need one heartbeat to learn that they are needed.
+    for (factor, most) in [(1, 25), (100, 150)] {
+        for seed in 0..SEEDS {
+            let mut stage = Stage::new(seed * 3);
+            (stage.rate, stage.prefers_first) = (100.0, false);
+            stage.times = [1, factor, factor, factor].map(Duration::from_millis);
+            stage.run(5, |_| Verdict::Success);
+            stage.prefers_first = true;
+            let run = stage.run(4, |replica| fails_if(replica == 0));
+            assert!(run.failures <= most, "{factor} {run:?}");
+        }
+    }
+}
+
+#[test]
+fn reports_are_not_urgent_while_all_work_or_all_keep_failing() {
+    for verdict in [Verdict::Success, FAILURE] {
+        let mut stage = Stage::new(3);
+        stage.run(10, |_| verdict);
+        let outliers = &mut stage.nodes[0].outliers;
+        outliers.report(stage.now);
+        assert!(!outliers.take_urgency(stage.now + SECOND));
     }
 }
 
@@ -263,17 +295,20 @@ fn a_slow_replica_works_only_if_the_others_are_not_enough() {
 
 const PAIR: [(ReplicaId, u32); 2] = [(ReplicaId(0), 1), (ReplicaId(1), 1)];
 
+fn attempt(verdict: Verdict, access: Access, key: u32) -> Attempt {
+    Attempt {
+        verdict,
+        access,
+        time: Duration::ZERO,
+        affinity: Some(mosec_dispatch::affinity::key_of(&key.to_le_bytes())),
+    }
+}
+
 #[test]
 fn failed_trials_eject_a_worker_only_if_their_keys_differ_or_work_elsewhere() {
     // The second replica succeeds with `good`, and the first fails with `keys` keys from 0.
     for (keys, good, expected) in [(1, 99, 0), (3, 99, 0), (20, 99, 1), (1, 0, 1)] {
         let (mut outliers, mut now) = (Outliers::new(true), Instant::now());
-        let attempt = |verdict, access, key: u32| Attempt {
-            verdict,
-            access,
-            time: Duration::ZERO,
-            affinity: Some(mosec_dispatch::affinity::key_of(&key.to_le_bytes())),
-        };
         for number in 0..1000 {
             now += Duration::from_millis(10);
             let access = outliers.review(&PAIR, now)[0].access;
@@ -283,6 +318,26 @@ fn failed_trials_eject_a_worker_only_if_their_keys_differ_or_work_elsewhere() {
             outliers.record(PAIR[1].0, attempt(Verdict::Success, Access::Full, good), now);
         }
         assert_eq!(outliers.ejected(), expected, "{keys} keys, and {good}");
+    }
+}
+
+#[test]
+fn one_key_ejects_the_only_worker_of_a_node_unless_it_fails_elsewhere_too() {
+    for (elsewhere, expected) in [(Verdict::Success, 1), (FAILURE, 0)] {
+        let (mut here, mut there, mut now) = (Outliers::new(true), Outliers::new(true), Instant::now());
+        there.review(&PAIR[1..], now);
+        for number in 0..3000 {
+            now += Duration::from_millis(10);
+            match here.review(&PAIR[..1], now)[0].access {
+                Access::Closed => there.record(PAIR[1].0, attempt(elsewhere, Access::Full, 0), now),
+                access => here.record(PAIR[0].0, attempt(FAILURE, access, 0), now),
+            };
+            there.record(PAIR[1].0, attempt(Verdict::Success, Access::Full, 1), now);
+            if number % 100 == 0 {
+                here.set_peers(there.report(now), now);
+            }
+        }
+        assert_eq!(here.ejected(), expected, "{elsewhere:?}");
     }
 }
 

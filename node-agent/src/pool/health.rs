@@ -12,9 +12,12 @@ use tokio::time::Instant;
 use super::worker::Worker;
 use super::{Pool, State};
 use crate::outliers::{Access, Attempt, Outliers};
+use crate::status::StatusBoard;
 
 /// Number of remembered requests with a failed call. Their callers usually respond at once.
 const MAX_EXCUSED: usize = 1024;
+/// The replicas that a node announces to become the home of nearly all affinity keys, until its trial has begun.
+pub(super) const TRIAL_WEIGHT: u32 = 4096;
 
 /// No other lock is taken while one of these is held.
 #[derive(Default)]
@@ -22,6 +25,7 @@ pub(super) struct Health {
     pub(super) outliers: Mutex<Outliers>,
     excused: Mutex<VecDeque<RequestId>>,
     needs_review: Notify,
+    needs_report: Notify,
 }
 
 impl Health {
@@ -93,17 +97,26 @@ impl Pool {
     }
 
     /// Ends the rests of replicas, and moves the waiting requests after each change. Each worker runs this. Never returns.
-    pub(crate) async fn watch_health(self: Arc<Self>) {
+    pub(crate) async fn watch_health(self: Arc<Self>, board: StatusBoard) {
         loop {
             let (due, is_closed) = {
                 let state = self.state.lock();
+                if self.patience.is_some() && state.awaits_trial() {
+                    // The worker may have had a batch when its trial became due.
+                    self.publish_window_of(&state);
+                }
                 (self.apply_standings(&state), state.is_closed())
             };
             if is_closed {
                 self.return_queue_if(State::is_closed);
             }
             self.update_suspects();
-            let notified = self.health.needs_review.notified();
+            let notified = async {
+                tokio::select! {
+                    () = self.health.needs_review.notified() => {}
+                    () = self.health.needs_report.notified() => board.report_soon(),
+                }
+            };
             match due {
                 Some(due) => _ = tokio::time::timeout_at(due, notified).await,
                 None => notified.await,
@@ -117,6 +130,9 @@ impl Pool {
         let mut outliers = self.health.outliers.lock();
         let standings = outliers.review(&ready, Instant::now());
         let ejected = outliers.ejected();
+        if outliers.take_urgency(Instant::now()) {
+            self.health.needs_report.notify_one();
+        }
         drop(outliers);
         self.metrics.failing.set(ejected as i64);
         let engine = self
@@ -145,6 +161,12 @@ impl Pool {
 }
 
 impl State {
+    /// Returns whether the next request of the node would start at once, as a trial.
+    pub(super) fn awaits_trial(&self) -> bool {
+        let mut open = self.open_workers().peekable();
+        open.peek().is_some() && open.all(|it| it.access() == Access::Trial && it.is_unused())
+    }
+
     /// Returns whether the node has ready workers, but all of them leave their requests to other nodes.
     pub(super) fn is_closed(&self) -> bool {
         !self.ready.is_empty() && self.ready.iter().all(|it| it.access() == Access::Closed)

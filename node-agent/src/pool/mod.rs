@@ -222,6 +222,10 @@ impl Pool {
         if self.patience.is_some() {
             let workers = state.open_workers().filter(|it| it.depth() > 0).count();
             window.limit += credit::for_affinity(workers, self.limits.max_requests > 1);
+            // Otherwise, the few tenants of this node would get all trials, and a quiet one nothing else.
+            if state.awaits_trial() {
+                window.replicas = health::TRIAL_WEIGHT;
+            }
         }
         self.metrics.ready.set(ready.into());
         self.metrics.credits.set(window.limit.into());

@@ -99,7 +99,7 @@ impl<'a> Run<'a> {
         let (worker, pool) = (started.worker.clone(), replica.pool.clone());
         let guard = WorkerGuard::new(pool.clone(), worker.clone());
         let reader = tokio::spawn(read_ring(worker.clone(), pool.clone()));
-        let health = tokio::spawn(pool.clone().watch_health());
+        let health = tokio::spawn(pool.clone().watch_health(replica.agent.board.clone()));
         let watcher = tokio::spawn(async move { worker.watch_batches(&pool).await });
         let calls = started.calls.map(|socket| tokio::spawn(socket.serve()));
         let is_watched = started.process.is_fork() && replica.stage.max_concurrency.is_some();
