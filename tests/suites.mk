@@ -89,7 +89,7 @@ test-clients: target/clients-venv/.wheel-dev $(LLAMA)/.installed ## test the cli
 	  'ip link set lo up && exec target/clients-venv/bin/$(PYTEST) -p no:langsmith_plugin tests/clients'
 
 test-hosts: export PATH := $(PATH)$(if $(FULL),:$(CURDIR)/$(LLAMA)/bin)
-test-hosts: wheel-dev target/seaweedfs-env/.installed $(if $(FULL),target/engines-venv/.wheel-dev $(LLAMA)/.installed,$(TOOLS)/.installed) ## test GPUs, installers, isolation, model files and systemd
+test-hosts: wheel-dev target/seaweedfs-env/.installed $(if $(FULL),target/sandbox-env/.installed target/engines-venv/.wheel-dev $(LLAMA)/.installed,$(TOOLS)/.installed) ## test GPUs, installers, isolation, model files and systemd
 	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/hosts --ignore=tests/hosts/engines
 	$(if $(FULL),target/engines-venv/bin/$(PYTEST) tests/hosts/engines)
 

@@ -2,7 +2,7 @@
 //!
 //! A process can leave its group and session, lose its parent, and clear or overwrite its environment. But it inherits
 //! its resource limits. The agent therefore marks each worker with a unique value of `RLIMIT_LOCKS`, which Linux has not
-//! enforced since 2.4.25, and shows in `/proc/PID/limits`.
+//! enforced since 2.4.25, and shows in `/proc/PID/limits`. If the host forbids this, a variable is the mark.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -10,6 +10,7 @@ use std::{fs, io};
 
 use rustix::process::{
     Pid, Resource, Rlimit, Signal, getpgrp, getpid, getrlimit, kill_process, kill_process_group, prlimit,
+    setrlimit,
 };
 
 /// Set in each mark. The lowest bits contain the id of the worker, and those between are random.
@@ -30,6 +31,8 @@ const TRACKER_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Family {
     worker: Pid,
     mark: Option<u64>,
+    /// Value of [`Self::VARIABLE`].
+    variable: Option<u64>,
 }
 
 /// A running process of a family.
@@ -41,9 +44,28 @@ struct Member {
 }
 
 impl Family {
+    /// Environment variable with a unique number, which marks a worker if its limit cannot.
+    pub const VARIABLE: &str = "MOSEC_INTERNAL_MARK";
+
+    /// Returns whether workers need [`Self::VARIABLE`], as under gVisor.
+    pub fn needs_variable() -> bool {
+        let limit = getrlimit(Resource::Locks);
+        limit.maximum.is_some() || setrlimit(Resource::Locks, limit).is_err()
+    }
+
+    /// Adds the processes that have started with this value of [`Self::VARIABLE`].
+    #[must_use]
+    pub fn with_variable(self, variable: Option<u64>) -> Self {
+        Self { variable, ..self }
+    }
+
     /// Returns the family of a process that leads its group. It only contains this group until it is marked.
     pub fn of_group(worker: Pid) -> Self {
-        Self { worker, mark: None }
+        Self {
+            worker,
+            mark: None,
+            variable: None,
+        }
     }
 
     /// Marks the worker, which must not have started other processes yet. `random` makes the mark unique.
@@ -68,7 +90,12 @@ impl Family {
         // An inherited mark belongs to another worker.
         let is_own = |mark: &u64| mark & MARK_BIT != 0 && mark & PID_MASK == pid_bits(worker);
         let mark = getrlimit(Resource::Locks).current.filter(is_own);
-        (getpgrp() == worker).then_some(Self { worker, mark })
+        let variable = std::env::var(Self::VARIABLE).ok().and_then(|it| it.parse().ok());
+        (getpgrp() == worker).then_some(Self {
+            worker,
+            mark,
+            variable,
+        })
     }
 
     /// Sends SIGTERM once to each process, and kills those that still run after `grace`. Blocks until all have ended, and
@@ -158,7 +185,10 @@ impl Family {
             let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?).filter(|&pid| pid != own)?;
             let member = parse_stat(pid, &read_proc(pid, "stat"))?;
             let has_mark = |mark| parse_mark(&read_proc(pid, "limits")) == Some(mark);
-            (member.group == self.worker.as_raw_pid() || self.mark.is_some_and(has_mark)).then_some(member)
+            let has_variable = |it| read_proc(pid, "environ").contains(&format!("{}={it}\0", Self::VARIABLE));
+            let is_in_group = member.group == self.worker.as_raw_pid();
+            (is_in_group || self.mark.is_some_and(has_mark) || self.variable.is_some_and(has_variable))
+                .then_some(member)
         };
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         entries.filter_map(read).collect()

@@ -197,7 +197,9 @@ impl Process {
         if let Some(socket) = &metrics_socket {
             command.env(METRICS_SOCKET, &socket.name);
         }
-        Self::spawn(replica, inputs, command, metrics_socket)
+        let mark = Family::needs_variable().then(rand::random::<u64>);
+        command.envs(mark.map(|mark| (Family::VARIABLE, mark.to_string())));
+        Self::spawn(replica, inputs, command, metrics_socket, mark)
     }
 
     /// Starts a template in the same way.
@@ -208,7 +210,8 @@ impl Process {
     ) -> anyhow::Result<Self> {
         let mut command = runner_command(replica, inputs, socket);
         command.env(TEMPLATE, "1");
-        Self::spawn(replica, inputs, command, None)
+        // It gets no variable as a mark, because `/proc` would show the same value for its forks.
+        Self::spawn(replica, inputs, command, None, None)
     }
 
     /// Like [`Process::start`], but `template` forks the worker.
@@ -229,6 +232,8 @@ impl Process {
             METRICS_SOCKET,
             metrics_socket.as_ref().map(|socket| socket.name.clone()),
         );
+        let mark = Family::needs_variable().then(rand::random::<u64>);
+        env.extend(mark.map(|mark| (Family::VARIABLE, Some(mark.to_string()))));
         let (mut fds, mut pipes) = (vec![("control", control)], None);
         if reads_output(replica) {
             let mut pipe = |name| {
@@ -250,6 +255,7 @@ impl Process {
             pipes,
             socket_dir,
             metrics_socket,
+            mark,
         ))
     }
 
@@ -258,6 +264,7 @@ impl Process {
         inputs: &Inputs,
         mut command: Command,
         metrics_socket: Option<MetricsSocket>,
+        mark: Option<u64>,
     ) -> anyhow::Result<Self> {
         let socket_dir = new_socket_dir(replica, inputs);
         let child = command.env(SOCKET_DIR_VARIABLE, &socket_dir).spawn();
@@ -271,6 +278,7 @@ impl Process {
             pipes,
             socket_dir,
             metrics_socket,
+            mark,
         ))
     }
 
@@ -282,13 +290,14 @@ impl Process {
         pipes: Option<(ChildStdout, ChildStderr)>,
         socket_dir: PathBuf,
         metrics_socket: Option<MetricsSocket>,
+        mark: Option<u64>,
     ) -> Self {
         let pid = match &handle {
             Handle::Spawned(child) => child.id(),
             Handle::Forked(fork) => Some(fork.pid),
         };
         // The worker runs no code of the user before it has its configuration.
-        let family = pid.and_then(mark_family);
+        let family = pid.and_then(mark_family).map(|it| it.with_variable(mark));
         // The limit comes first, because it moves the process to another cgroup.
         let memory_limit = pid
             .zip(replica.memory_limit)
@@ -503,7 +512,7 @@ fn mark_family(pid: u32) -> Option<Family> {
         LOG_ONCE.call_once(|| {
             tracing::warn!(
                 %error,
-                "cannot mark a worker, so processes that leave its process group may outlive it: start the agent with `ulimit -x unlimited`"
+                "cannot mark a worker, so processes that leave its process group and clear their environment may outlive it: start the agent with `ulimit -x unlimited`"
             );
         });
     }
