@@ -78,6 +78,7 @@ impl Shared {
                 Gates::new(&metrics.registry)?,
                 metrics.of_revisions.clone(),
                 config.replica_grace,
+                config.http.health_paths.clone(),
             ),
             metrics,
             process_metrics,

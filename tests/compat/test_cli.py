@@ -224,6 +224,7 @@ HTTP_FLAGS = (
     "--access-log",
     "--admin",
     "--cors-origins",
+    "--health-paths",
     "--job-drain",
     "--job-store",
     "--job-store-mib",

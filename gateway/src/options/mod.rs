@@ -12,6 +12,8 @@ use std::str::FromStr;
 use clap::{ArgAction, Args, Command, FromArgMatches as _};
 use hyper::http::uri::Authority;
 use ipnet::IpNet;
+use mosec_types::PipelineSpec;
+use mosec_types::spec::{MODELS_PATH, contains_path};
 use mosec_types::units::{parse_bool, parse_number};
 
 /// Settings of the port for clients.
@@ -45,6 +47,9 @@ pub struct HttpOptions {
     /// Serve /metrics and health checks on this address instead of the port for clients, such as 127.0.0.1:9400.
     #[arg(long, env = "MOSEC_ADMIN", value_name = "IP:PORT")]
     pub(crate) admin: Option<SocketAddr>,
+    /// Further paths for health checks, such as /ping. They fail while a route has no ready worker.
+    #[arg(long, env = "MOSEC_HEALTH_PATHS", value_name = "PATHS", value_delimiter = ',', value_parser = parse_health_path)]
+    pub(crate) health_paths: Vec<String>,
     /// Write one line of JSON for each request to standard output.
     #[arg(long, env = "MOSEC_ACCESS_LOG", value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true", hide_default_value = true, value_parser = parse_bool)]
     pub(crate) access_log: bool,
@@ -71,6 +76,21 @@ impl HttpOptions {
                 let words: Vec<_> = reason.trim_start_matches("error:").split_whitespace().collect();
                 anyhow::anyhow!(words.join(" "))
             })
+    }
+
+    /// Checks the routes of a script against `--health-paths`.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a route has one of these paths.
+    pub fn check_routes(&self, pipeline: &PipelineSpec) -> anyhow::Result<()> {
+        for path in pipeline.routes.iter().map(|route| &route.path) {
+            anyhow::ensure!(
+                !self.health_paths.contains(path),
+                "{path} is both a route and one of --health-paths: change one of them"
+            );
+        }
+        Ok(())
     }
 
     /// Returns the scheme of the URLs that clients use.
@@ -126,6 +146,22 @@ pub(crate) fn parse_network(text: &str) -> Result<IpNet, &'static str> {
         .map(|address| address.to_canonical().into())
         .or_else(|_| text.parse())
         .map_err(|_| "expected an IP address or a network, such as 127.0.0.1 or 10.0.0.0/8")
+}
+
+/// Parses a value of `--health-paths`.
+fn parse_health_path(text: &str) -> Result<String, &'static str> {
+    let path = text.trim();
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-._~:".contains(c);
+    if !path.starts_with('/') || !path.chars().all(is_plain) {
+        return Err("expected a path such as /ping, with only letters, digits and the characters /-._~:");
+    }
+    let parents = ["/openapi", "/mosec", "/v1/files", "/v1/batches"];
+    if matches!(path, "/" | "/healthz" | "/metrics" | MODELS_PATH)
+        || parents.iter().any(|it| contains_path(it, path))
+    {
+        return Err("the gateway already serves this path: choose another, such as /ping");
+    }
+    Ok(path.into())
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The health page.
+//! The health page, and the pages of `--health-paths`.
 
 use std::sync::atomic::Ordering;
 
@@ -6,6 +6,7 @@ use hyper::StatusCode;
 use mosec_types::topology::Activity;
 use percent_encoding::percent_decode_str;
 
+use crate::access_log;
 use crate::http::response::{self, HttpResponse};
 use crate::routing::route::Route;
 use crate::routing::weighted::PathRoutes;
@@ -38,6 +39,30 @@ pub(super) fn health_page(shared: &Shared, query: Option<&str>) -> HttpResponse 
             Some(path) => route_health(shared, &path),
             None => (StatusCode::OK, format!("ok\n{}", list_broken_routes(shared))),
         },
+    };
+    response::as_plain_text(response::text(status, text))
+}
+
+/// Creates the page of `--health-paths`, which succeeds only if all routes can serve.
+///
+/// It names no route, because `--admin` does not hide it. It accepts any method, because SageMaker documents GET and POST.
+pub(crate) fn readiness_page(shared: &Shared) -> HttpResponse {
+    access_log::record(|line| line.is_omitted = true);
+    let table = shared.router.routes.load();
+    let routes = table.main_routes();
+    let is_stopping = shared.admission.is_draining() || shared.admission.is_leaving();
+    let (status, text) = if is_stopping || routes.iter().any(|it| describe_problem(shared, it).is_some()) {
+        (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "not ready: /healthz shows the reason\n",
+        )
+    } else if routes.is_empty() {
+        (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "not ready: no pipeline is serving\n",
+        )
+    } else {
+        (StatusCode::OK, "ok\n")
     };
     response::as_plain_text(response::text(status, text))
 }

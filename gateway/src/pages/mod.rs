@@ -2,7 +2,7 @@
 
 mod embedded;
 mod etag;
-mod health;
+pub(crate) mod health;
 mod not_found;
 mod openapi;
 mod openapi_jobs;

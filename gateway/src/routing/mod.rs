@@ -41,6 +41,7 @@ pub(crate) struct Router {
     pub(crate) session_nodes: SessionNodes,
     families: Arc<Families>,
     replica_grace: Duration,
+    health_paths: Vec<String>,
 }
 
 impl Router {
@@ -49,6 +50,7 @@ impl Router {
         gates: Gates,
         families: Arc<Families>,
         replica_grace: Duration,
+        health_paths: Vec<String>,
     ) -> Self {
         Self {
             routes: ArcSwap::default(),
@@ -60,6 +62,7 @@ impl Router {
             session_nodes: SessionNodes::default(),
             families,
             replica_grace,
+            health_paths,
         }
     }
 

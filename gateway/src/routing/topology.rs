@@ -57,7 +57,8 @@ pub(crate) async fn follow(
 /// Applies a topology. Replaces the routes after their dispatchers have been created.
 pub(crate) fn apply(router: &Router, keys: &Keys, topology: &Topology, links: Option<&mut Links>) {
     let previous_routes = router.routes.load_full();
-    let routes = Arc::new(RouteTable::new(topology, &previous_routes, &router.families));
+    let routes = RouteTable::new(topology, &previous_routes, &router.families);
+    let routes = Arc::new(routes.with_health_paths(&router.health_paths, &previous_routes));
     for (stage, route) in routes.first_stages() {
         if let Some(config) = StageConfig::of(&route.pipeline, stage, router.replica_grace)
             && let Some(deployment) = topology.deployment(stage.revision)

@@ -157,7 +157,9 @@ async fn run_server(config: ServeConfig, stop: &StopHandle) -> anyhow::Result<()
     let read_keys = || keys::read(config.gateway.keys_file.as_deref());
     let keys = config.spec.keys.is_required().then(read_keys).transpose()?;
     // Check the settings before models are loaded. The ports open when every stage is ready.
-    let ports = Ports::bind(&gateway_config(&config)?).await?;
+    let settings = gateway_config(&config)?;
+    settings.http.check_routes(&config.spec)?;
+    let ports = Ports::bind(&settings).await?;
     let mut node = LocalNode::start(
         config.spec.clone(),
         config.service_metrics(),

@@ -43,6 +43,12 @@ use crate::{access_log, pages};
 ///
 /// Returns the reply if the request is for no pipeline: an error, the list of models, a redirect, or another page.
 pub(super) async fn select(shared: &Shared, request: &mut Inbound) -> Result<Arc<Route>, Reply> {
+    let is_requested = |path: &String| path == request.head.uri.path();
+    if shared.router.routes.load().health_paths.iter().any(is_requested) {
+        request.discard_body().await;
+        let page = pages::health::readiness_page(shared);
+        return Err(response::complete(page, shared.new_request_id(), &request.head.method).into());
+    }
     let head = &request.head;
     let candidates = shared.router.routes.load().candidates(head.uri.path());
     let candidates = candidates.filter(|_| !pages::is_health_check(head));

@@ -22,12 +22,14 @@ use crate::metrics::revision::{Families, MetricsByRevision, OwnedMetrics};
 /// All routes of a topology.
 #[derive(Default)]
 pub(crate) struct RouteTable {
-    /// An entry is empty if its routes are in `models`.
+    /// An entry is empty if its routes are in `models`, or if it is one of `health_paths`.
     paths: HashMap<String, PathRoutes>,
     pub(crate) models: ModelTable,
     pub(crate) tensors: TensorRoutes,
     /// Paths of engines, which also get the requests below them. Longest first.
     engine_paths: Vec<String>,
+    /// Values of `--health-paths` that no route has.
+    pub(crate) health_paths: Vec<String>,
     /// Pipelines that accept requests, starting with the oldest.
     pipelines: Vec<Arc<PipelineSpec>>,
     /// Metrics of all revisions in the topology, including those that accept no further requests.
@@ -93,9 +95,24 @@ impl RouteTable {
             models,
             tensors,
             engine_paths,
+            health_paths: Vec::new(),
             pipelines,
             revisions,
         }
+    }
+
+    /// Takes these paths from the engines above them. A route with the same path keeps it, because it may have clients.
+    pub(super) fn with_health_paths(mut self, paths: &[String], previous: &Self) -> Self {
+        for path in paths {
+            let has_route = |table: &Self| table.routes().any(|route| route.path == *path);
+            if !has_route(&self) {
+                self.paths.entry(path.clone()).or_default();
+                self.health_paths.push(path.clone());
+            } else if !has_route(previous) {
+                tracing::error!(path, "a route hides one of --health-paths: change one of them");
+            }
+        }
+        self
     }
 
     /// Returns the routes of a path. If there are none, returns those of the engine whose path is the closest parent.

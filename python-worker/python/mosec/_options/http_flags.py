@@ -22,6 +22,7 @@ _FLAGS = {
     "max-client-connections": ("NUMBER", "maximum number of connections of one client address"),
     "max-client-uploads": ("NUMBER", "maximum number of bodies that one client address is still sending"),
     "admin": ("IP:PORT", "serve /metrics and health checks on this address instead of the port for clients"),
+    "health-paths": ("PATHS", "further paths for health checks, such as /ping; they fail while a route has no worker"),
     "access-log": ("BOOL", "write one line of JSON for each request to standard output"),
 }
 # Names that other servers use. If one was ignored silently, a service could run without TLS.
