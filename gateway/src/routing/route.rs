@@ -47,7 +47,7 @@ pub(crate) struct Route {
     pub(crate) methods: Vec<Method>,
     /// Whether a `POST` without a body gets the fixed response of MOSEC, and no worker is called.
     pub(crate) skips_empty_posts: bool,
-    /// Whether the route speaks the Open Inference Protocol.
+    /// Whether the route uses the Open Inference Protocol.
     pub(crate) has_tensors: bool,
     /// Whether requests need an API key.
     pub(crate) requires_key: bool,

@@ -1,4 +1,4 @@
-//! The paths of the Open Inference Protocol, and the routes that speak it.
+//! The paths of the Open Inference Protocol, and the routes that use it.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,4 @@
-//! Names with which a request tells workers the name of its API key (ADR 88). Pure.
+//! The line and the header that carry the name of an API key to workers (ADR 88). Pure.
 
 use super::{Request, lines};
 
