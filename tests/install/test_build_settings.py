@@ -29,5 +29,6 @@ def test_each_rust_test_is_in_one_profile():
 def test_each_suite_is_a_step_of_ci():
     suites = set(re.findall(r"^(test-[a-z-]+):", (ROOT / "tests/suites.mk").read_text(), re.MULTILINE))
     steps = set(re.findall(r"[a-z-]+", " ".join(lines("env", "COLUMNS=1000", ".ci/run", "--help"))))
-    assert suites - steps == {"test-slow", "test-python", "test-python-quick", "test-rust", "test-images"}
+    in_make_test = {"test-python", "test-rust", "test-tensors"}
+    assert suites - steps == {"test-slow", "test-python-quick", "test-images"} | in_make_test
     assert "test" in steps

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 STAGE_SETTINGS = (
     "affinity anti_affinity args attempts batching calls cpus delivery env gpu_memory gpus jobs max_batch_size "
     "max_concurrency max_memory max_replicas max_requests max_wait max_wait_time memory methods model_files models "
-    "node_selector num preload public replicas route spread start_method start_timeout target_load timeout"
+    "node_selector num preload protocol public replicas route spread start_method start_timeout target_load timeout"
 )
 
 
