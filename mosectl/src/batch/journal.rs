@@ -129,7 +129,7 @@ impl Journal {
         let dir = with_suffix(output, ".partial");
         let name = dir.display();
         durable::create_dir(&dir).with_context(|| format!("cannot create the directory {name}"))?;
-        let is_ours = dir.join(LOCK).exists() || fs::read_dir(&dir)?.next().is_none();
+        let is_ours = dir.join(LOCK).exists() || fs::read_dir(&dir)?.flatten().all(|it| is_leftover(&it));
         ensure!(
             is_ours,
             "{name} has other files: choose another name for the output"
@@ -185,12 +185,25 @@ impl Drop for Journal {
     /// Removes the directory if there is nothing to continue. Files that a user has put there stay.
     fn drop(&mut self) {
         if !self.state.has_started() {
+            let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
+            for entry in entries.filter(is_leftover) {
+                let _ = fs::remove_file(entry.path());
+            }
             for name in [STATE, RESULTS, OUTPUT, FILES, LOCK] {
                 let _ = fs::remove_file(self.dir.join(name));
             }
             let _ = fs::remove_dir(&self.dir);
         }
     }
+}
+
+/// Returns whether a file is from a process that was killed during [`Journal::save`].
+fn is_leftover(entry: &fs::DirEntry) -> bool {
+    let name = entry.file_name();
+    let random = name
+        .to_str()
+        .and_then(|name| name.strip_prefix('.')?.strip_suffix(durable::TEMPORARY_SUFFIX));
+    random.is_some_and(|it| it.len() == 6 && it.bytes().all(|byte| byte.is_ascii_alphanumeric()))
 }
 
 pub(super) fn ensure_absent(output: &Path) -> Result<()> {

@@ -255,7 +255,7 @@ def test_a_directory_continues_after_a_kill_and_runs_each_file_once(user: User) 
     command = "/read in out -F dpi=300"
     with user.start(command) as first:
         first.wait_until(lambda: "gate" in user.calls() and user.journal()["written"]["lines"], "the first results")
-    user.write({"in/0/000-new.txt": "new"})
+    user.write({"in/0/000-new.txt": "new", "out.partial/.a1B2c3.tmp": "a state that the kill has cut off"})
     assert "dpi=300" in user.batch("/read in out -F dpi=72", 1)
     (user.state / "open").touch()
     log = user.batch(command, 5)
