@@ -1,5 +1,6 @@
 //! The health page, and the pages of `--health-paths`.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use hyper::StatusCode;
@@ -50,8 +51,7 @@ pub(crate) fn readiness_page(shared: &Shared) -> HttpResponse {
     access_log::record(|line| line.is_omitted = true);
     let table = shared.router.routes.load();
     let routes = table.main_routes();
-    let is_stopping = shared.admission.is_draining() || shared.admission.is_leaving();
-    let (status, text) = if is_stopping || routes.iter().any(|it| describe_problem(shared, it).is_some()) {
+    let (status, text) = if !can_serve(shared, routes.iter().copied()) {
         (
             StatusCode::SERVICE_UNAVAILABLE,
             "not ready: /healthz shows the reason\n",
@@ -65,6 +65,12 @@ pub(crate) fn readiness_page(shared: &Shared) -> HttpResponse {
         (StatusCode::OK, "ok\n")
     };
     response::as_plain_text(response::text(status, text))
+}
+
+/// Returns whether the gateway keeps running, and none of these routes has a problem.
+pub(super) fn can_serve<'a>(shared: &Shared, mut routes: impl Iterator<Item = &'a Arc<Route>>) -> bool {
+    let is_stopping = shared.admission.is_draining() || shared.admission.is_leaving();
+    !is_stopping && routes.all(|route| describe_problem(shared, route).is_none())
 }
 
 /// Returns the decoded path in `?route=PATH`.
@@ -120,7 +126,7 @@ fn list_broken_routes(shared: &Shared) -> String {
     text
 }
 
-pub(super) fn describe_problem(shared: &Shared, route: &Route) -> Option<String> {
+fn describe_problem(shared: &Shared, route: &Route) -> Option<String> {
     let (path, pipeline) = (&route.path, &route.pipeline.name);
     if let Some(feature) = &route.unmet_feature {
         return Some(format!("{path}: {feature}\n"));

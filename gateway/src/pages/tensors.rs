@@ -6,7 +6,7 @@ use mosec_types::ErrorCode;
 use mosec_types::spec::contains_path;
 use serde_json::json;
 
-use super::health::describe_problem;
+use super::health::can_serve;
 use crate::access_log;
 use crate::http::errors::{self, ErrorFormat};
 use crate::http::response::{self, HttpResponse};
@@ -59,9 +59,7 @@ pub(crate) fn respond(shared: &Shared, head: &Parts) -> Option<HttpResponse> {
 
 /// Returns whether the gateway can serve these models. A stopped pipeline counts if a request would start it.
 pub(crate) fn are_ready<'a>(shared: &Shared, models: impl IntoIterator<Item = &'a PathRoutes>) -> bool {
-    let mut routes = models.into_iter().filter_map(PathRoutes::main_route);
-    let is_stopping = shared.admission.is_draining() || shared.admission.is_leaving();
-    !is_stopping && routes.all(|route| describe_problem(shared, route).is_none())
+    can_serve(shared, models.into_iter().filter_map(PathRoutes::main_route))
 }
 
 fn error(code: ErrorCode, text: String) -> HttpResponse {
