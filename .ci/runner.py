@@ -3,6 +3,7 @@
 import contextlib
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -67,6 +68,7 @@ def run(steps: Sequence[Step], logs: Path | None, allowed_skips: Path) -> int:
     waiting = list(steps)
     running: dict[int, tuple[Step, subprocess.Popen[bytes], float]] = {}
     results = []
+    free = [shutil.disk_usage(".").free]
     try:
         while waiting or running:
             while step := next_step(waiting, [step for step, _, _ in running.values()]):
@@ -74,6 +76,7 @@ def run(steps: Sequence[Step], logs: Path | None, allowed_skips: Path) -> int:
                 process = _start(step, logs)
                 running[process.pid] = (step, process, time.monotonic())
             pid, status, usage = os.wait4(-1, 0)
+            free.append(shutil.disk_usage(".").free)
             step, process, start = running.pop(pid)
             process.returncode = os.waitstatus_to_exitcode(status)
             outcome = verdict(step.name, process.returncode, allowed_skips)
@@ -94,6 +97,10 @@ def run(steps: Sequence[Step], logs: Path | None, allowed_skips: Path) -> int:
         if logs and result.has_failed:
             _repeat_failures(logs / f"{result.name}.log")
     _print_table([*sorted(results, key=lambda result: result.start), total])
+    # A full disk fails tests with errors that do not name it.
+    print(
+        f"Free disk space: {free[0] / 1e9:.0f} GB at the start, and at least {min(free) / 1e9:.0f} GB after each step"
+    )
     return int(has_failed)
 
 
