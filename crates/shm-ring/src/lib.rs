@@ -34,6 +34,8 @@ mod inherit;
 #[cfg(not(loom))]
 mod segment;
 #[cfg(not(loom))]
+pub mod system;
+#[cfg(not(loom))]
 mod worker;
 
 pub use self::descriptor::{

@@ -6,6 +6,7 @@ from typing import Any, final
 from typing_extensions import Buffer  # in the standard library since Python 3.12; type checkers provide it
 
 __all__ = [
+    "IS_PORTABLE",
     "Channel",
     "DryRun",
     "RequestState",
@@ -28,6 +29,7 @@ __all__ = [
 ]
 
 __version__: str
+IS_PORTABLE: bool  # whether this process runs the code for macOS
 
 @final
 class Channel:
