@@ -10,7 +10,6 @@ import json
 import os
 import sys
 from pathlib import Path
-from typing import Any
 
 from mosec import _native, _old_names, _progress, _streams, context, log, server
 from mosec._batching.batch_loop import BatchLoop
@@ -25,6 +24,7 @@ from mosec._process.metrics import export_metrics
 from mosec._process.signals import install_signal_handlers
 from mosec._process.threads import default_threads
 from mosec._responses import last_error
+from mosec._spec import StageSpec, WorkerSpec
 from mosec._user_code import class_check, launch, source
 from mosec.log import add_request_ids_to_other_loggers, internal_logger
 from mosec.worker import Worker, has_tensors, is_async, is_default, splits, worker_label
@@ -44,7 +44,7 @@ def main() -> int:
 
         fork = template.run(_load_in_template)
     channel, spec_text = _native.Channel.attach()
-    spec = json.loads(spec_text)
+    spec: WorkerSpec = json.loads(spec_text)
     if "calls" in spec:
         if fork:
             spec["calls"]["fd"] = fork.calls
@@ -110,7 +110,7 @@ def _set_up_output() -> None:
     faulthandler.enable(_streams.stderr())
 
 
-def _set_up_environment(spec: dict[str, Any]) -> str | None:
+def _set_up_environment(spec: WorkerSpec) -> str | None:
     """Applies and removes the variables of the agent. Returns the directory for the sockets of this process."""
     log.worker_arguments = spec["source"].get("argv", [])
     socket_dir = os.environ.pop("MOSEC_WORKER_SOCKET_DIR", None)  # the channel has read it; user code must not use it
@@ -121,7 +121,7 @@ def _set_up_environment(spec: dict[str, Any]) -> str | None:
     return socket_dir
 
 
-def _set_up_interpreter(stage: dict[str, Any]) -> None:
+def _set_up_interpreter(stage: StageSpec) -> None:
     """Makes the changes that must precede user code. Forks inherit them."""
     if "secrets" in stage:
         _native.remember_secrets(json.dumps(stage["secrets"]))
@@ -138,13 +138,13 @@ def _keep_lines_whole(argv: list[str]) -> None:
             stream.reconfigure(write_through=False)
 
 
-def _load_in_template(spec: dict[str, Any]) -> type[Worker]:
+def _load_in_template(spec: WorkerSpec) -> type[Worker]:
     _set_up_environment(spec)
     _set_up_interpreter(spec["stage"])
     return _load_class(spec)
 
 
-def _load_class(spec: dict[str, Any]) -> type[Worker]:
+def _load_class(spec: WorkerSpec) -> type[Worker]:
     """Loads and checks the worker class, and calls its `preload` if the stage has this setting."""
     worker_class = _load_user_code(spec)
     _streams.flush_after_each_line()  # the script may have opened them again
@@ -156,12 +156,12 @@ def _load_class(spec: dict[str, Any]) -> type[Worker]:
     return worker_class
 
 
-def _load_user_code(spec: dict[str, Any]) -> type[Worker]:
+def _load_user_code(spec: WorkerSpec) -> type[Worker]:
     """Prepares this process like one that runs the user's script, and returns the worker class."""
     stage, code = spec["stage"], spec["source"]
     # The agent's own umask makes files private. User code gets the umask that the agent was started with.
-    if spec.get("umask") is not None:
-        os.umask(spec["umask"])
+    if (umask := spec.get("umask")) is not None:
+        os.umask(umask)
     server.in_worker = True
     state = launch.take()
     launch.become_child(spec["replica"], state.get("start_method"))
@@ -184,7 +184,7 @@ def _batch_classes(worker_class: type[Worker]) -> tuple[type[BatchLoop], type[Fo
 
 
 def _create_worker(
-    worker_class: type[Worker], spec: dict[str, Any], forward_class: type[Forward] = Forward
+    worker_class: type[Worker], spec: WorkerSpec, forward_class: type[Forward] = Forward
 ) -> tuple[Worker, Forward]:
     """Creates a worker that gets batches, and warms it up."""
     if is_async(worker_class):

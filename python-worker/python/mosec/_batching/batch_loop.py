@@ -19,6 +19,7 @@ from mosec._batching.items import needs_groups
 from mosec._batching.open_batches import OpenLimits
 from mosec._batching.out_of_memory import is_out_of_memory
 from mosec._batching.result_encoder import ResultEncoder
+from mosec._native import Channel
 from mosec._process import gpu_errors
 from mosec._process.ending import exit_if_forked
 from mosec._process.import_hook import before_import
@@ -45,7 +46,9 @@ class BatchLoop:
 
     _groups: type[GroupedBatches] = GroupedBatches
 
-    def __init__(self, channel: Any, worker: Worker, forward: Forward, timeout: float, may_repeat: bool = True) -> None:
+    def __init__(
+        self, channel: Channel, worker: Worker, forward: Forward, timeout: float, may_repeat: bool = True
+    ) -> None:
         """`may_repeat`: whether `forward` may get an item again after a failed call."""
         self._channel = channel
         # The clients of an `SSEWorker` would get its events twice.

@@ -1,13 +1,14 @@
 """Hot path. Sends the events of an `SSEWorker`."""
 
 from collections.abc import Sequence
-from typing import Any
+
+from mosec._native import Channel
 
 
 class EventSender:
     """Sends events for the running batch, from any thread."""
 
-    def __init__(self, channel: Any) -> None:
+    def __init__(self, channel: Channel) -> None:
         self._send = channel.send_event
         #: Id of the running batch, and the positions in this batch of the items passed to `forward`. `None` if no batch
         #: is running.

@@ -12,6 +12,7 @@ from mosec._batching.groups import Item, ItemQueue
 from mosec._batching.keys import SharedKey
 from mosec._batching.open_batches import OpenBatches, OpenLimits, OpenRequest, Received
 from mosec._batching.out_of_memory import is_out_of_memory
+from mosec._native import Channel
 from mosec._process import gpu_errors
 from mosec._responses.failure import FAILURES
 from mosec.errors import MosecTimeoutError
@@ -36,7 +37,7 @@ _MIN_SAVED_SECONDS = 0.1
 class GroupedBatches:
     """Runs one batch, and those that arrive before the worker is idle again."""
 
-    def __init__(self, loop: "BatchLoop", channel: Any, max_size: int, limits: OpenLimits | None = None) -> None:
+    def __init__(self, loop: "BatchLoop", channel: Channel, max_size: int, limits: OpenLimits | None = None) -> None:
         """`forward` gets up to `max_size` items at a time. Without `limits`, no further batches are taken."""
         self._loop, self._channel, self._worker, self._max_size = loop, channel, loop.worker, max_size
         self._open = OpenBatches(channel, max_size, limits)

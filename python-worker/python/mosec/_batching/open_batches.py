@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from mosec._batching.groups import Item, Key
 from mosec._batching.keys import SharedKey
+from mosec._native import Channel
 from mosec._progress import Reporter
 from mosec.context import Context
 
@@ -69,7 +70,7 @@ class OpenBatch:
 
 
 class OpenBatches:
-    def __init__(self, channel: Any, max_size: int, limits: OpenLimits | None) -> None:
+    def __init__(self, channel: Channel, max_size: int, limits: OpenLimits | None) -> None:
         """Without `limits`, the worker runs one batch at a time."""
         self._channel, self._max_size, self._limits = channel, max_size, limits
         self.batches: dict[int, OpenBatch] = {}

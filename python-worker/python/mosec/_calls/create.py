@@ -1,18 +1,18 @@
 """Connects a process to its node agent, and gives its worker the handles."""
 
 from collections.abc import Callable
-from typing import Any
 
 from mosec._calls.callee import CALLS_PER_REQUEST, Callee
 from mosec._calls.handle import Handle
 from mosec._calls.link import Link
+from mosec._spec import WorkerSpec
 from mosec.worker import Worker
 
 
 async def create_caller(
-    spec: dict[str, Any], create_worker: Callable[[dict[str, Handle]], Worker], restart_process: Callable[[str], None]
+    spec: WorkerSpec, create_worker: Callable[[dict[str, Handle]], Worker], restart_process: Callable[[str], None]
 ) -> Worker:
-    """Creates a worker with its handles. `spec`: the configuration from the agent."""
+    """Creates a worker with its handles."""
     link = Link(restart_process)
     await link.connect(spec["calls"]["fd"])
     slots = max(2 * CALLS_PER_REQUEST, spec["stage"]["max_concurrency"])

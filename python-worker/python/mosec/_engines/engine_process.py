@@ -17,10 +17,11 @@ import threading
 import time
 import urllib.parse
 from collections.abc import Container
-from typing import Any
 
 from mosec import _native
 from mosec._engines import interpreter
+from mosec._native import Channel
+from mosec._spec import StageSpec, WorkerSpec
 from mosec.log import internal_logger
 
 # Pause between health checks while the engine starts, and the longest pause after that.
@@ -42,7 +43,7 @@ _ACTIVITY_FILE = ".active"
 _MODEL_DIR = re.compile(r"(?<!\$)\{(model_dir(?:_[0-9]+)?)\}")
 
 
-def run(channel: Any, spec: dict[str, Any]) -> int:
+def run(channel: Channel, spec: WorkerSpec) -> int:
     """Runs the engine until the node agent stops it or it fails. Returns the exit status."""
     stage = spec["stage"]
     engine = stage["engine"]
@@ -58,7 +59,7 @@ def run(channel: Any, spec: dict[str, Any]) -> int:
             command,
             stdin=subprocess.DEVNULL,
             env=variables,
-            umask=-1 if spec.get("umask") is None else spec["umask"],
+            umask=-1 if (umask := spec.get("umask")) is None else umask,
         )
     except OSError as error:
         program = address.command[0]
@@ -145,7 +146,7 @@ def _model_dir(placeholder: re.Match[str]) -> str:
 
 
 def _supervise(
-    channel: Any, process: subprocess.Popen[bytes], address: _Address, stage: dict[str, Any], name: str
+    channel: Channel, process: subprocess.Popen[bytes], address: _Address, stage: StageSpec, name: str
 ) -> str | None:
     """Checks the engine until the node agent stops it. If the engine fails before that, returns the problem."""
     health, timeout = stage["engine"]["health"], stage["timeout"] / 1000

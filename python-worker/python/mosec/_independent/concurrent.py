@@ -23,6 +23,7 @@ from mosec._independent.connection import Exchange, replace_process, serve_reque
 from mosec._independent.loop_time import LoopTime
 from mosec._independent.time_limit import TimeLimit
 from mosec._modes import debug
+from mosec._native import Channel
 from mosec._process.ending import exit_if_forked
 from mosec._responses.complete import Returned
 from mosec._responses.failure import FAILURES
@@ -58,7 +59,7 @@ class _Call:
 class ConcurrentLoop:
     """Handles each request in a task of its own."""
 
-    _channel: Any
+    _channel: Channel
     _create_exchange: Callable[..., Exchange] = Exchange
 
     def __init__(self, worker: Worker, size: int, limit: TimeLimit) -> None:
@@ -90,7 +91,7 @@ class ConcurrentLoop:
             encoder.add(part)
         encoder.end()
 
-    async def serve(self, channel: Any, reports_loop_time: bool = False) -> None:
+    async def serve(self, channel: Channel, reports_loop_time: bool = False) -> None:
         """Serves requests until the node agent stops the worker."""
         self._channel = channel
         loop = asyncio.get_running_loop()

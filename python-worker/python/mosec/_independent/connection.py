@@ -13,6 +13,7 @@ from urllib.parse import quote
 
 from mosec import _old_names
 from mosec._batching.forward import CLEAN_UP_SECONDS
+from mosec._native import Channel
 from mosec._process import gpu_errors
 from mosec._process.threads import start_native_thread
 from mosec._requests import typed
@@ -200,7 +201,7 @@ class Exchange:
                 self._lock.release()
 
 
-def replace_process(channel: Any, reason: str, started: Sequence[Exchange], flush: Callable[[], None]) -> NoReturn:
+def replace_process(channel: Channel, reason: str, started: Sequence[Exchange], flush: Callable[[], None]) -> NoReturn:
     """Ends the streams of a process that has lost its GPU, and has it replaced. `flush`: flushes all of `started`."""
     for exchange in started:
         exchange.abort_stream()
@@ -209,7 +210,7 @@ def replace_process(channel: Any, reason: str, started: Sequence[Exchange], flus
 
 
 async def serve_requests(
-    channel: Any,
+    channel: Channel,
     worker: Worker,
     handle: Callable[[Exchange], Awaitable[None]],
     create: Callable[..., Exchange] = Exchange,

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import functools
 from collections.abc import Iterator
-from typing import Any
 
 from mosec import _old_names
 from mosec._batching.items import reject_groups
@@ -12,8 +11,10 @@ from mosec._independent.concurrent import ConcurrentLoop
 from mosec._independent.steps import StepLoop
 from mosec._independent.time_limit import TimeLimit
 from mosec._modes import dry_run
+from mosec._native import Channel
 from mosec._process import ending, lifecycle
 from mosec._process.signals import install_signal_handlers
+from mosec._spec import WorkerSpec
 from mosec._user_code.callees import check_caller
 from mosec.log import internal_logger
 from mosec.runtime import require_concurrency
@@ -23,7 +24,7 @@ from mosec.worker import StepWorker, WebSocketWorker, Worker, has_tensors, is_as
 _FORWARD_GRACE = 10_000
 
 
-def run(channel: Any, worker_class: type[Worker], spec: dict[str, Any], size: int) -> None:
+def run(channel: Channel, worker_class: type[Worker], spec: WorkerSpec, size: int) -> None:
     """Creates the worker and serves up to `size` requests at the same time, until the node agent stops it."""
     # Stages of manifests have no `Runtime` that checks this.
     if "calls" in spec:
@@ -50,7 +51,7 @@ def _event_loop() -> Iterator[asyncio.Runner]:
             raise
 
 
-def _run_async(channel: Any, worker_class: type[Worker], spec: dict[str, Any], size: int, limit: TimeLimit) -> None:
+def _run_async(channel: Channel, worker_class: type[Worker], spec: WorkerSpec, size: int, limit: TimeLimit) -> None:
     async def create_in_event_loop() -> tuple[Worker, type[ConcurrentLoop]]:
         if "calls" not in spec:
             return lifecycle.instantiate(worker_class, spec), ConcurrentLoop
@@ -86,7 +87,7 @@ def _run_async(channel: Any, worker_class: type[Worker], spec: dict[str, Any], s
         lifecycle.close_worker(worker, event_loop.run)
 
 
-def _run_steps(channel: Any, worker_class: type[Worker], spec: dict[str, Any], size: int, limit: TimeLimit) -> None:
+def _run_steps(channel: Channel, worker_class: type[Worker], spec: WorkerSpec, size: int, limit: TimeLimit) -> None:
     worker = lifecycle.instantiate(worker_class, spec, size)
     worker.max_batch_size = size
     loop = StepLoop(worker, limit)

@@ -15,6 +15,7 @@ from mosec import _old_names, _traces
 from mosec._batching.forward import with_context
 from mosec._independent.connection import Exchange, replace_process, serve_requests
 from mosec._independent.time_limit import TimeLimit
+from mosec._native import Channel
 from mosec._responses.complete import GeneratorResult, Returned
 from mosec._responses.encoder import ResponseEncoder
 from mosec._responses.failure import FAILURES
@@ -80,7 +81,7 @@ class StepLoop:
     """Runs all user code in the main thread. An event loop in another thread receives requests and sends responses."""
 
     _io: asyncio.AbstractEventLoop
-    _channel: Any
+    _channel: Channel
 
     def __init__(self, worker: Worker, limit: TimeLimit) -> None:
         self._worker = worker
@@ -119,7 +120,7 @@ class StepLoop:
             for state in states.values():
                 self._steps.end(state)
 
-    def serve(self, channel: Any) -> None:
+    def serve(self, channel: Channel) -> None:
         """Serves requests until the node agent stops the worker."""
         self._channel = channel
         self._io = asyncio.new_event_loop()
@@ -222,7 +223,7 @@ class StepLoop:
 
     # The following methods run in the thread of the event loop.
 
-    def _run_io(self, channel: Any) -> None:
+    def _run_io(self, channel: Channel) -> None:
         try:
             self._io.run_until_complete(serve_requests(channel, self._worker, self._handle))
         except Exception:

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 from mosec import _streams
+from mosec._native import Channel
 from mosec._process.ending import exit_if_forked
 from mosec._process.signals import reclaim_signals
 from mosec.errors import MosecTimeoutError
@@ -23,7 +24,7 @@ _CHECK_INTERVAL = 1.0
 class TimeLimit:
     """Interrupts the main thread after `timeout` seconds. If that has no effect for `grace`, restarts the process."""
 
-    def __init__(self, channel: Any, timeout: float, grace: float) -> None:
+    def __init__(self, channel: Channel, timeout: float, grace: float) -> None:
         self.timeout = timeout
         self._channel = channel
         self._grace = grace

@@ -6,10 +6,11 @@ import json
 from typing import Any
 
 from mosec import _reflection
+from mosec._spec import StageSpec
 from mosec.log import internal_logger
 
 
-def call(worker_class: Any, stage: dict[str, Any]) -> None:
+def call(worker_class: Any, stage: StageSpec) -> None:
     """Passes those `args` of the stage that the method accepts. Only for stages with the setting."""
     found = inspect.getattr_static(worker_class, "preload", None)
     skipped = f"the server does not call {worker_class.__qualname__}.preload"

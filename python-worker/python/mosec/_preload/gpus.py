@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any, Self
 
 from mosec._preload import gpu_count
+from mosec._spec import WorkerSpec
 
 _VARIABLE = "CUDA_VISIBLE_DEVICES"
 # Modules with the methods of `os.environ`.
@@ -15,7 +16,7 @@ _MAPPING_MODULES = (__name__, "os", "collections.abc", "_collections_abc")
 class GpuCheck:
     """During a `with` block, records the first use of `CUDA_VISIBLE_DEVICES`, if its value can differ among workers."""
 
-    def __init__(self, spec: dict[str, Any]) -> None:
+    def __init__(self, spec: WorkerSpec) -> None:
         values = {env.get(_VARIABLE) for env in spec["stage"].get("env", [])}
         self._can_differ = spec.get("several_gpus") or len(values) > 1
         self._has_equal_counts = len({value and (value.count(","), value.startswith("-")) for value in values}) <= 1

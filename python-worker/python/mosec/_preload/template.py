@@ -6,7 +6,7 @@ import multiprocessing
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import cast
 
 from mosec._hints import exceptions
 from mosec._modes import debug
@@ -16,6 +16,7 @@ from mosec._preload.gpus import GpuCheck
 from mosec._preload.seeds import Seeds
 from mosec._preload.thread_pools import ThreadPools
 from mosec._process import ending
+from mosec._spec import WorkerSpec
 from mosec.worker import Worker
 
 
@@ -29,7 +30,7 @@ class Fork:
     #: Descriptor of the socket for calls.
     calls: int | None
 
-    def become_replica(self, spec: dict[str, Any]) -> type[Worker]:
+    def become_replica(self, spec: WorkerSpec) -> type[Worker]:
         """Applies the configuration of this worker, and returns its class."""
         multiprocessing.current_process().name = f"SpawnProcess-{spec['replica']}"
         self.seeds.renew()
@@ -37,10 +38,10 @@ class Fork:
         return self.worker_class
 
 
-def run(load: Callable[[dict[str, Any]], type[Worker]]) -> Fork:
+def run(load: Callable[[WorkerSpec], type[Worker]]) -> Fork:
     """Runs the template. Returns only in its forks. `load`: returns the class for the configuration of a worker."""
     server, pid = ForkServer(), os.getpid()
-    spec = server.receive_spec()
+    spec = cast(WorkerSpec, server.receive_spec())
     if debug.is_on():
         server.end(type="refused", reason="--debug gives the terminal only to new processes: use --log-level debug")
     atexit.register(libraries.hide_leak_reports)  # runs after the functions that user code registers

@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Any, NoReturn
 
+from mosec._native import Channel
 from mosec.errors import CallError, ClientError, HTTPError, ValidationError
 
 # Errors for which `driver_types.h` of CUDA demands a new process, and uncorrectable hardware errors (214 and 220).
@@ -69,7 +70,7 @@ def find_fatal(error: BaseException) -> str | None:
     return _find_line(_FOLLOW_UP, texts) if probed is None else _find_line(_FATAL, probed)
 
 
-def replace_process(channel: Any, reason: str, started_ids: Iterable[int]) -> NoReturn:
+def replace_process(channel: Channel, reason: str, started_ids: Iterable[int]) -> NoReturn:
     """Has this process replaced. Call it in the main thread, after the responses of the failed requests were sent.
 
     `started_ids`: requests for which user code has run. The others do not lose one of their attempts.

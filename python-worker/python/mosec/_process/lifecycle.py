@@ -12,6 +12,7 @@ from mosec._hints import imports
 from mosec._process import gpu_errors
 from mosec._requests import signatures, typed
 from mosec._responses.failure import FAILURES
+from mosec._spec import WorkerSpec
 from mosec.log import internal_logger
 from mosec.worker import Worker, worker_label
 
@@ -21,7 +22,7 @@ report_warm_up: Callable[[], None] | None = None
 
 def instantiate(
     worker_class: type[Worker],
-    spec: dict[str, Any],
+    spec: WorkerSpec,
     step_size: int | None = None,
     handles: dict[str, Any] | None = None,
 ) -> Worker:

@@ -9,6 +9,7 @@ from mosec._batching.batch_loop import BatchLoop, Responses
 from mosec._batching.grouped_batch import GroupedBatches
 from mosec._batching.groups import Item, ItemQueue
 from mosec._batching.open_batches import OpenLimits, OpenRequest
+from mosec._native import Channel
 from mosec._responses.failure import FAILURES
 from mosec._tensors.forward import TensorForward
 from mosec._tensors.requests import Request
@@ -22,7 +23,7 @@ class _TensorGroups(GroupedBatches):
 
     _loop: "TensorLoop"
 
-    def __init__(self, loop: "TensorLoop", channel: Any, max_size: int, limits: OpenLimits | None = None) -> None:
+    def __init__(self, loop: "TensorLoop", channel: Channel, max_size: int, limits: OpenLimits | None = None) -> None:
         super().__init__(loop, channel, max_size, limits)
         self._queue, self._splits = ItemQueue(max_size, self._worker.max_batch_size, pads=False), True
 
@@ -53,7 +54,7 @@ class TensorLoop(BatchLoop):
     _forward: TensorForward
     _groups = _TensorGroups
 
-    def __init__(self, channel: Any, *arguments: Any) -> None:
+    def __init__(self, channel: Channel, *arguments: Any) -> None:
         super().__init__(channel, *arguments)
         self.encoder, self._needs_groups = TensorEncoder(self.worker), True
         channel.enable_views()

@@ -10,6 +10,7 @@ from typing import Any
 
 from mosec._requests import typed
 from mosec._responses.complete import mime_of
+from mosec._spec import WorkerSpec
 from mosec.log import internal_logger
 from mosec.worker import SSEWorker, StepWorker, Worker, header_names, is_async, sends_parts, splits, yields
 
@@ -67,8 +68,8 @@ def advice_variables(worker: type[Worker], stage: dict[str, Any]) -> dict[str, s
     return {"MOSEC_INTERNAL_ASYNC": "1"} if slots == 1 and is_async(worker) else {}
 
 
-def verify(worker: type[Worker], spec: dict[str, Any]) -> None:
-    """Raises an error if the class does not suit its stage. `spec`: the configuration from the agent."""
+def verify(worker: type[Worker], spec: WorkerSpec) -> None:
+    """Raises an error if the class does not suit its stage."""
     if differences := _differences(worker, os.environ.get(_VARIABLE)):
         raise ClassMismatchError(
             f"{worker.__qualname__} differs from the class that `mosectl deploy` read without its packages: "
