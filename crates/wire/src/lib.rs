@@ -10,3 +10,4 @@ pub mod tls;
 pub use link::{
     AffinityKey, Batch, Disposition, Item, ItemResponse, LinkError, LinkStats, Offer, Part, Payload, Window,
 };
+pub use mosec_shm_ring::system;

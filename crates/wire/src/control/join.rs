@@ -252,7 +252,7 @@ fn is_transient(code: Code) -> bool {
 
 /// Returns the first label of this host's name, or `None` if it is not a valid name in the cluster.
 pub fn host_name() -> Option<String> {
-    let full = std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
+    let full = mosec_shm_ring::system::host::name()?;
     let label = full.trim().split('.').next()?.to_lowercase();
     NodeId::new(label).ok().map(|name| name.to_string())
 }

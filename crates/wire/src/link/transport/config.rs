@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_shm_ring::system;
 use mosec_types::Incarnation;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
@@ -222,7 +223,10 @@ pub(super) fn client_configs(
 }
 
 fn transports(receive_buffer_bytes: usize) -> Result<PeerConfigs<TransportConfig>, SetupError> {
-    let mut loopback = transport(MAX_LOOPBACK_PACKET_BYTES)?;
+    let mut loopback = transport(match system::is_portable() {
+        true => system::network::PORTABLE_LOOPBACK_BYTES,
+        false => MAX_LOOPBACK_PACKET_BYTES,
+    })?;
     loopback
         .congestion_controller_factory(Arc::new(LoopbackCongestion::new(receive_buffer_bytes)))
         // One call can send at most 65,507 bytes, so it cannot send several packets of the largest size.

@@ -4,6 +4,7 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Once;
 
+use mosec_shm_ring::system::network::{BUFFER_SETTINGS, usable_buffer_bytes};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tracing::warn;
 
@@ -71,21 +72,11 @@ fn try_open(address: SocketAddr) -> io::Result<UdpSocket> {
     if address.is_ipv6() {
         socket.set_only_v6(false)?;
     }
-    socket.set_recv_buffer_size(BUFFER_BYTES)?;
-    socket.set_send_buffer_size(BUFFER_BYTES)?;
-    let (receive, send) = (socket.recv_buffer_size()?, socket.send_buffer_size()?);
-    warn_if_too_small(
-        &RECEIVE_WARNING,
-        "SO_RCVBUF",
-        usable_bytes(receive),
-        "net.core.rmem_max",
-    );
-    warn_if_too_small(
-        &SEND_WARNING,
-        "SO_SNDBUF",
-        usable_bytes(send),
-        "net.core.wmem_max",
-    );
+    enlarge_buffer(|bytes| socket.set_recv_buffer_size(bytes))?;
+    enlarge_buffer(|bytes| socket.set_send_buffer_size(bytes))?;
+    let [receive, send] = [socket.recv_buffer_size()?, socket.send_buffer_size()?].map(usable_buffer_bytes);
+    warn_if_too_small(&RECEIVE_WARNING, "SO_RCVBUF", receive, BUFFER_SETTINGS[0]);
+    warn_if_too_small(&SEND_WARNING, "SO_SNDBUF", send, BUFFER_SETTINGS[1]);
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
     Ok(socket.into())
@@ -93,16 +84,14 @@ fn try_open(address: SocketAddr) -> io::Result<UdpSocket> {
 
 /// Returns how many unread bytes the receive buffer of `socket` can contain.
 pub(super) fn receive_buffer_bytes(socket: &UdpSocket) -> io::Result<usize> {
-    SockRef::from(socket).recv_buffer_size().map(usable_bytes)
+    SockRef::from(socket).recv_buffer_size().map(usable_buffer_bytes)
 }
 
-fn usable_bytes(reported_bytes: usize) -> usize {
-    // Linux reports twice the usable size, because it reserves the same amount for metadata.
-    if cfg!(target_os = "linux") {
-        reported_bytes / 2
-    } else {
-        reported_bytes
-    }
+/// Linux reduces a size above its limit, but macOS may refuse it.
+fn enlarge_buffer(set: impl Fn(usize) -> io::Result<()>) -> io::Result<()> {
+    (1..8).fold(set(BUFFER_BYTES), |result, halvings| {
+        result.or_else(|_| set(BUFFER_BYTES >> halvings))
+    })
 }
 
 fn warn_if_too_small(warning: &Once, option: &str, buffer_bytes: usize, setting: &str) {

@@ -18,6 +18,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mosec_shm_ring::system::network;
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncBufRead as _, AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
@@ -393,7 +394,7 @@ fn set_options(stream: &TcpStream) -> io::Result<()> {
     let socket = SockRef::from(stream);
     let keep_alive = TcpKeepalive::new().with_time(KEEP_ALIVE_INTERVAL);
     socket.set_tcp_keepalive(&keep_alive.with_interval(KEEP_ALIVE_INTERVAL))?;
-    socket.set_tcp_user_timeout(Some(WRITE_TIMEOUT))?;
-    socket.set_tcp_notsent_lowat(MAX_UNSENT_BYTES)?;
+    network::set_write_timeout(stream, WRITE_TIMEOUT)?;
+    network::set_max_unsent_bytes(stream, MAX_UNSENT_BYTES)?;
     socket.set_tcp_nodelay(true)
 }
