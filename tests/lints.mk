@@ -10,6 +10,8 @@ WITHOUT_PACKAGES := --follow-imports=silent --ignore-missing-imports
 check-python: $(VENV)/.test ## run Ruff and mypy
 	$(BIN)/ruff check . && $(BIN)/ruff format --check .
 	$(BIN)/mypy --config-file python-worker/pyproject.toml
+	$(BIN)/mypy --config-file python-worker/pyproject.toml --platform darwin --cache-dir .mypy_cache/darwin
+	$(MYPY)/darwin-tools --platform darwin $(filter node-agent/%,$(TYPED))
 	MYPYPATH=python-worker/python:tests $(MYPY)/tools --follow-imports=silent $(TYPED)
 	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) \
 	  configs/release/*.py configs/helm/mosec/files/*.py examples/automation/service/*.py bench/offline.py bench/calls/*.py \

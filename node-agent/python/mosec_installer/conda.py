@@ -19,7 +19,7 @@ from mosec_installer.environment import Interpreter
 from mosec_installer.inputs import RUNTIME_NAMES, Inputs, InstallError, package_name, read_text
 from mosec_installer.installer import FULL_DISK
 
-_PLATFORM = "linux-" + platform.machine().replace("x86_64", "64")
+_PLATFORM = ("osx-" if sys.platform == "darwin" else "linux-") + platform.machine().replace("x86_64", "64")
 _MISSING = (
     "micromamba is not on the PATH of the agent: install it on this node with `sudo curl -fL -o "
     "/usr/local/bin/micromamba https://github.com/mamba-org/micromamba-releases/releases/download/2.9.0-0/"

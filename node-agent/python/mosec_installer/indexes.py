@@ -138,6 +138,10 @@ def _read_pip_settings(variables: Mapping[str, str]) -> dict[str, str]:
     system, home, user = _config_directories(variables)
     chosen = variables.get("PIP_CONFIG_FILE", "")
     paths = [*(directory / "pip/pip.conf" for directory in system), Path("/etc/pip.conf")]
+    if sys.platform == "darwin":
+        support = "Library/Application Support"
+        paths += [Path("/", support, "pip/pip.conf")]
+        user = home / support if (home / support / "pip").is_dir() else home / ".config"
     if not os.path.exists(chosen):
         paths += [home / ".pip/pip.conf", user / "pip/pip.conf"]
     parser = configparser.RawConfigParser()

@@ -42,7 +42,7 @@ def main(text: str) -> None:
 def _end_with_agent() -> None:
     """Kills the installers when the output loses its reader. They would write into the next agent's environment."""
     output = select.poll()
-    output.register(sys.stdout, select.POLLERR)
+    output.register(sys.stdout, select.POLLHUP)  # Linux always reports POLLERR, but macOS only what is asked for
     output.poll()
     os.killpg(os.getpid(), signal.SIGKILL)
 

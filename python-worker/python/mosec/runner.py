@@ -61,7 +61,7 @@ def main() -> int:
         return engine_process.run(channel, spec)
     if not fork:
         _set_up_interpreter(stage)
-    if spec["replica"] == 1 and (fork or not stage.get("preload")):
+    if spec["replica"] == 1 and (fork or not stage.get("preload")) and not _native.IS_PORTABLE:
         imports.measure(is_fork=bool(fork))
     export_metrics()
     if spec.get("reports_warm_up"):

@@ -38,7 +38,7 @@ _MAX_BLOCK_SECONDS = 0.25
 _CHECKS_PER_BLOCK = 5
 _LIBRARY_DIRECTORIES = tuple(
     os.path.join(path, "")
-    for path in (sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), Path(__file__).parents[1])
+    for path in (Path(inspect.__file__).parent, sysconfig.get_path("purelib"), Path(__file__).parents[1])
 )
 
 # True in the task of a request, and in the tasks that it creates.

@@ -5,6 +5,7 @@ import contextlib
 import os
 import socket
 import struct
+import sys
 import threading
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -258,6 +259,8 @@ async def serve_requests(
 
 
 def _peer_process(writer: asyncio.StreamWriter) -> int:
+    if sys.platform != "linux":
+        raise NotImplementedError("isolation needs Linux")
     credentials = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     return int(_CREDENTIALS.unpack(credentials)[0])
 

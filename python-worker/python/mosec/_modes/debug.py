@@ -7,10 +7,10 @@ import termios
 from collections.abc import Iterator
 from typing import Any
 
-from mosec import log
+from mosec import _native, log
 from mosec._user_code import source
 
-# Environment variable that is set in workers that get the terminal.
+# Environment variable with the path of the terminal, in workers that get it.
 _VARIABLE = "MOSEC_INTERNAL_DEBUGGER"
 # Timeout in milliseconds: one week, because a specification needs a timeout.
 _TIMEOUT = 7 * 24 * 60 * 60 * 1000
@@ -43,14 +43,17 @@ def is_on() -> bool:
 
 def attach_terminal() -> None:
     """Makes the server's terminal the standard input of this worker."""
-    terminal = os.open("/dev/tty", os.O_RDWR)
+    terminal = os.open(os.environ[_VARIABLE], os.O_RDWR)
     # Workers have their own process group, and the kernel stops background groups that read from their controlling
     # terminal. After this call, it is an ordinary file for this process. Ctrl-C still goes only to the server.
-    fcntl.ioctl(terminal, termios.TIOCNOTTY)
+    with open("/dev/tty", "rb", buffering=0) as controlling:
+        fcntl.ioctl(controlling, termios.TIOCNOTTY)
     os.dup2(terminal, 0)
     os.close(terminal)
 
 
 def _adapt(stage: dict[str, Any]) -> dict[str, Any]:
     stage = stage | {"replicas": 1, "env": stage["env"][:1], "timeout": _TIMEOUT}
-    return stage if "engine" in stage else source.add_variables(stage, {_VARIABLE: "1", log.READABLE: "1"})
+    # On macOS, /dev/tty stops working for a process that has given up its controlling terminal.
+    terminal = os.ttyname(0) if _native.IS_PORTABLE else "/dev/tty"
+    return stage if "engine" in stage else source.add_variables(stage, {_VARIABLE: terminal, log.READABLE: "1"})

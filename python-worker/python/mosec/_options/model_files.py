@@ -56,7 +56,8 @@ def _locate(path: str) -> str:
     If it is not there, it stays relative to the directory of the service.
     """
     callers = [frame.f_globals for frame, _ in traceback.walk_stack(sys._getframe())]
-    libraries = tuple(os.path.join(sysconfig.get_path(name), "") for name in ("stdlib", "purelib", "scripts"))
+    installed = (os.path.dirname(traceback.__file__), *map(sysconfig.get_path, ("purelib", "scripts")))
+    libraries = tuple(os.path.join(directory, "") for directory in installed)
     for module in (vars(sys.modules["__main__"]), *callers):
         if (file := module.get("__file__")) and not file.startswith(libraries):
             found = os.path.join(os.path.dirname(os.path.abspath(file)), path)

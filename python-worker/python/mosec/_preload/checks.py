@@ -81,6 +81,8 @@ def _bound_file_lock() -> str | None:
 
 
 def _has_child() -> bool:
+    if sys.platform != "linux":
+        raise NotImplementedError("preload needs Linux")
     try:
         while os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG):
             pass

@@ -11,6 +11,7 @@ import json
 import os
 import signal
 import socket
+import sys
 
 # gevent replaces these functions in their modules.
 from os import close, fork, waitpid
@@ -34,11 +35,15 @@ class ForkServer:
         self._socket = socket.socket(fileno=os.dup(0))
         with open(os.devnull) as null:
             os.dup2(null.fileno(), 0)
-        self._signals, self._signal_writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        self._signals, self._signal_writer = os.pipe()
+        os.set_blocking(self._signals, False)
+        os.set_blocking(self._signal_writer, False)
         self._outputs = {"stdout": os.fstat(1), "stderr": os.fstat(2)}
 
     def receive_spec(self) -> dict[str, Any]:
         """Returns the configuration. From now on, the process group ends if the agent does."""
+        if sys.platform != "linux":
+            raise NotImplementedError("preload needs Linux")
         spec, _ = self._receive()
         # A thread that watches the socket would make forks unsafe. The agent sends nothing until it has a response.
         fcntl.fcntl(self._socket, fcntl.F_SETOWN, -os.getpid())

@@ -30,6 +30,8 @@ class ThreadPools:
 
     def resize(self, count: int | None) -> None:
         """Call this in a fork. Changes the pools whose size the user has not chosen."""
+        if sys.platform != "linux":
+            raise NotImplementedError("preload needs Linux")
         processors = len(os.sched_getaffinity(0))
         old = new = self._count or processors
         if count != self._count and self._is_variable_default():

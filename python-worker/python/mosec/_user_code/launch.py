@@ -38,9 +38,10 @@ def interpreter_flags() -> list[str]:
 
 
 def chosen_start_method() -> str | None:
-    """Returns the start method of `multiprocessing` in this process, unless it is the default."""
+    """Returns the start method of `multiprocessing` in this process, unless it is the default of Linux."""
     method = multiprocessing.get_start_method(allow_none=True)
-    return None if method == multiprocessing.get_all_start_methods()[0] else method
+    # "spawn" is the default on macOS, but a script may be deployed from there to Linux.
+    return None if method != "spawn" and method == multiprocessing.get_all_start_methods()[0] else method
 
 
 def restart_with_flags() -> None:

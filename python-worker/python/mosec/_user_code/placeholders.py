@@ -1,6 +1,6 @@
 """Reads a service's code on a machine that does not have its packages, for `mosectl deploy`.
 
-The code runs in a forked process. If it fails because a package is missing, it runs again with a placeholder for this
+The code runs in a child process. If it fails because a package is missing, it runs again with a placeholder for this
 package. Imports that the code or its libraries treat as optional therefore still fail. `class_check` checks the
 real classes on the nodes. docs/adr/0027-missing-packages-become-placeholders.md has the reasons.
 """
@@ -9,6 +9,7 @@ import functools
 import json
 import os
 import re
+import subprocess
 import sys
 import tempfile
 import traceback
@@ -18,7 +19,7 @@ from importlib.machinery import ModuleSpec
 from types import FunctionType, ModuleType
 from typing import Any, NoReturn
 
-from mosec import _streams
+from mosec import _native, _streams
 
 # Start of every placeholder's text, by which it is found in a specification.
 _MARK = "<missing package: "
@@ -27,7 +28,11 @@ _MAX_PACKAGES = 100
 # Packages whose only purpose is to change the environment variables, from which scripts read their settings.
 _NEVER_REPLACED = ("dotenv",)
 _SCHEMA_PACKAGES = ("msgspec", "pydantic")
-_MISSING_LIBRARY = re.compile("cannot open shared object file|Unable to find .* library|library not found")
+_MISSING_LIBRARY = re.compile(
+    r"cannot open shared object file|Unable to find .* library|library not found|dlopen\(.*(not loaded|no such file)"
+)
+# Environment variable with the arguments of `_report`, in a child that is not a fork.
+_CHILD_VARIABLE = "MOSEC_INTERNAL_PLACEHOLDERS"
 _OPERATORS = ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "matmul", "and", "or")
 
 #: Packages that are placeholders in this process.
@@ -41,6 +46,8 @@ _condition: str | None = None
 
 def inspect(read: Callable[[], dict[str, Any]]) -> dict[str, Any]:
     """Calls `read`, which returns a result of `mosec.inspect`, with as few placeholders as possible."""
+    if arguments := os.environ.pop(_CHILD_VARIABLE, None):
+        _report(read, *json.loads(arguments))
     packages: list[str] = []
 
     def read_with(truth: bool) -> tuple[dict[str, Any], str | None]:
@@ -97,26 +104,35 @@ def _run_in_child(
     read: Callable[[], dict[str, Any]], packages: list[str], truth: bool
 ) -> tuple[dict[str, Any], list[str], str | None]:
     """Returns the result of `read`, the packages that were missing, and the first condition with a placeholder."""
-    global _truth
     # Processes that the code starts would keep a pipe open.
     with tempfile.TemporaryFile("w+") as file:
-        child = os.fork()
-        if child == 0:
-            try:
-                _truth = truth
-                installed.extend(packages)
-                sys.meta_path.insert(0, _Importer())
-                file.write(json.dumps([read(), _missing, _condition], default=repr))
-                file.flush()
-                _streams.flush()
-            except BaseException:
-                traceback.print_exc()
-            finally:
-                os._exit(0)
-        status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        if _native.IS_PORTABLE:
+            # Apple's frameworks may crash in a fork. Scripts use them to look for a GPU or a proxy.
+            env = os.environ | {_CHILD_VARIABLE: json.dumps([packages, truth, file.fileno()])}
+            status = subprocess.call([sys.executable, *sys.orig_argv[1:]], env=env, pass_fds=[file.fileno()])
+        elif child := os.fork():
+            status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        else:
+            _report(read, packages, truth, file.fileno())
         file.seek(0)
         text = file.read()
     return json.loads(text) if text else (error_result(f"the code ended its process with status {status}"), [], None)
+
+
+def _report(read: Callable[[], dict[str, Any]], packages: list[str], truth: bool, descriptor: int) -> NoReturn:
+    """Writes the result for `_run_in_child`, and ends this process."""
+    global _truth
+    try:
+        _truth = truth
+        installed.extend(packages)
+        sys.meta_path.insert(0, _Importer())
+        with open(descriptor, "w") as file:
+            file.write(json.dumps([read(), _missing, _condition], default=repr))
+        _streams.flush()
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        os._exit(0)
 
 
 def _errors(result: dict[str, Any]) -> list[dict[str, Any]]:

@@ -113,7 +113,8 @@ def _added_paths() -> list[list[str]]:
     # Workers have these paths even without the environment variable.
     default_paths = script_paths | {*site.getsitepackages(), site.getusersitepackages()}
     default_paths |= {os.path.abspath(path) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep)}
-    standard_library = tuple(sysconfig.get_path(name) for name in ("stdlib", "platstdlib"))
+    # With Homebrew, `sysconfig` names the standard library through a link, and `sys.path` does not.
+    standard_library = (os.path.dirname(os.__file__), *map(sysconfig.get_path, ("stdlib", "platstdlib")))
     # Nodes have their own packages. On this machine, the script may have added a directory inside a package.
     installed = tuple(site.getsitepackages()) if _deployed_directory is None else ()
     default_paths |= {
