@@ -56,6 +56,7 @@ STEPS = [
     suite("test-compat", share=100),
     suite("test-python-slow", share=100),
     suite("test-cluster", share=100),
+    suite("test-portable", share=100),
     suite("test-jobs", share=100),
     # The models of the tutorial leave room only for a suite that mostly waits.
     suite("test-docs", share=80),

@@ -6,6 +6,7 @@ part.jobs := test-jobs
 part.cluster := test-cluster test-timing
 
 part.hosts := test-hosts test-observability
+part.portable := test-portable
 part.builds := test-install test-loom test-releases
 part.examples := test-examples test-web test-recipes
 part.models := test-models test-tensors

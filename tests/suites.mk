@@ -19,8 +19,11 @@ MODEL_EXAMPLES := $(addprefix examples/,chat chat_engine embedding image_classif
 NEXTEST := $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo $(CARGO) nextest run --workspace)
 # Long tests are in modules with the name `long`. Both runners accept this option.
 SKIP_LONG := $(if $(FULL),,--skip ::long::)
+# The Rust tests of features that the portable code lacks.
+LINUX_ONLY := $(addprefix --skip ,$(shell awk '/^[a-z0-9_:]+  / { print $$1 }' tests/skips/linux_only.txt))
+SKIP_LINUX_ONLY = $(if $(filter Darwin 1,$(shell uname) $(MOSEC_TEST_PORTABLE)),$(LINUX_ONLY))
 
-test-slow: test-docs test-cluster test-timing test-examples test-compat test-generation test-hosts test-releases test-behavior
+test-slow: test-docs test-cluster test-timing test-examples test-compat test-generation test-hosts test-releases test-behavior test-portable
 test-slow: test-recipes test-web test-calls test-jobs test-python-slow test-clients test-models test-loom test-install test-observability ## run the suites that `make test` omits, except Compose and Kubernetes
 
 test-python: wheel-dev $(if $(FULL),target/plasma-venv/.wheel-dev) ## test the Python package
@@ -45,10 +48,10 @@ build-tests: $(WHEEL_DEV_BUILT) ## compile the tests of test-rust
 
 test-rust: wheel-dev programs ## run unit, property and conformance tests, and some with real clusters
 ifdef NEXTEST
-	$(NEXTEST) --profile quick $(if $(PACKAGE),-E 'package(=$(PACKAGE))')
+	$(NEXTEST) --profile quick $(if $(PACKAGE),-E 'package(=$(PACKAGE))') -- $(SKIP_LINUX_ONLY)
 else
-	$(CARGO) test $(if $(PACKAGE),--package $(PACKAGE),$(RUST_PACKAGES)) --lib -- --skip ::long:: --skip ::slow:: --skip ::simulation::
-	$(if $(PACKAGE),,$(CARGO) test --workspace --test cluster -- ::quick:: retries:: leader_crash:: power_loss::)
+	$(CARGO) test $(if $(PACKAGE),--package $(PACKAGE),$(RUST_PACKAGES)) --lib -- --skip ::long:: --skip ::slow:: --skip ::simulation:: $(SKIP_LINUX_ONLY)
+	$(if $(PACKAGE),,$(CARGO) test --workspace --test cluster -- ::quick:: retries:: leader_crash:: power_loss:: $(SKIP_LINUX_ONLY))
 endif
 
 # Triton does not run on every machine. The tests that need it then skip, except in CI.
@@ -57,7 +60,7 @@ test-tensors: $(TENSORS)/.wheel-dev ## test the Open Inference Protocol with rea
 	$(TENSORS)/bin/$(PYTEST) tests/tensors
 
 test-cluster: wheel-dev programs ## test simulated and real clusters, with failures and restarts under load
-	$(if $(NEXTEST),$(NEXTEST) --profile cluster,$(CARGO) test --workspace --tests) -- $(SKIP_LONG)
+	$(if $(NEXTEST),$(NEXTEST) --profile cluster,$(CARGO) test --workspace --tests) -- $(SKIP_LONG) $(SKIP_LINUX_ONLY)
 
 test-timing: wheel-dev programs ## test the promises about time, which needs a quiet machine
 	sync  # The logs of the members would wait for the disk while it writes the files of earlier commands.
@@ -71,6 +74,19 @@ test-models: $(MODELS)/.wheel-dev $(LLAMA)/.installed $(if $(FULL),target/phoeni
 
 test-compat: wheel-dev $(REFERENCE)/.installed ## run the same services on MOSEC from PyPI and on this project, and compare
 	$(BIN)/$(PYTEST) tests/compat
+
+# The tests that depend most on the channel to workers, and on how processes start and end.
+PORTABLE_PYTHON := call_promises calls cancellation debug default_job_store deploy_programs engines native own_process placeholders \
+  preloaded_workers reload service stream stream_clients testing user_code views worker_metrics worker_process
+PORTABLE_COMPAT := batches failures lifecycle sse
+PORTABLE_CLUSTER := client_disconnects embedded generators retries streams worker_replacement worker_responses
+
+test-portable: export MOSEC_TEST_PORTABLE := 1
+test-portable: wheel-dev programs $(REFERENCE)/.installed target/python-env/.installed ## run the code for macOS on Linux, with parts of the Python, compatibility and cluster suites
+	$(BIN)/$(PYTEST) tests/portable
+	$(BIN)/$(PYTEST) $(PARALLEL) 6 tests/kit $(if $(FULL),python-worker/tests,$(PORTABLE_PYTHON:%=python-worker/tests/test_%.py))
+	$(BIN)/$(PYTEST) $(if $(FULL),tests/compat,$(PORTABLE_COMPAT:%=tests/compat/test_%.py))
+	$(or $(NEXTEST),$(CARGO) test --workspace) --test cluster -- $(if $(FULL),,$(PORTABLE_CLUSTER:=::)) --skip ::timing:: $(SKIP_LONG) $(LINUX_ONLY)
 
 test-generation: wheel-dev ## test engines and generators during failures and updates
 	$(BIN)/$(PYTEST) tests/generation $(if $(FULL),-vv -s,$(PARALLEL) 2)

@@ -75,7 +75,7 @@ jobs:
       fail-fast: false
       matrix:
         target: [test-full]
-        part: [requests, jobs, cluster, hosts, builds, examples, models,
+        part: [requests, jobs, cluster, hosts, portable, builds, examples, models,
                behavior-1, behavior-2, behavior-3, behavior-4, compose, kubernetes]
     steps: *test-steps
 

@@ -27,7 +27,7 @@ def python_path() -> str:
 def isolate_options(monkeypatch: pytest.MonkeyPatch) -> None:
     """Hides the command line and environment of the test run from the code under test."""
     monkeypatch.setattr(sys, "argv", ["server.py"])
-    for name in [name for name in os.environ if name.startswith("MOSEC_")]:
+    for name in [name for name in os.environ if name.startswith("MOSEC_") and name != "MOSEC_TEST_PORTABLE"]:
         monkeypatch.delenv(name)
 
 

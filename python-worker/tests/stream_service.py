@@ -49,6 +49,7 @@ def hang(holds_interpreter_lock):
     """Locks a mutex twice. Signals do not interrupt this."""
     libc = (ctypes.PyDLL if holds_interpreter_lock else ctypes.CDLL)(None)
     mutex = ctypes.create_string_buffer(64)
+    libc.pthread_mutex_init(mutex, None)
     libc.pthread_mutex_lock(mutex)
     libc.pthread_mutex_lock(mutex)
 

@@ -1,5 +1,6 @@
 """Tests the parts of the API that services rely on: names, numbers, codecs and log lines."""
 
+import contextlib
 import json
 import logging
 import os
@@ -182,10 +183,15 @@ def test_log_lines_on_a_terminal_are_text(tmp_path: Any, python_path: str) -> No
     script = tmp_path / "script.py"
     script.write_text(LOGGING)
     terminal, output = os.openpty()
-    done = subprocess.run([sys.executable, script], env={"PYTHONPATH": python_path}, stderr=output, stdout=output)
+    process = subprocess.Popen([sys.executable, script], env={"PYTHONPATH": python_path}, stderr=output, stdout=output)
     os.close(output)
-    assert done.returncode == 0
-    lines = os.read(terminal, 64 * 1024).decode().splitlines()
+    text = b""
+    # On macOS, the process cannot end before its output is read. Linux reports the end as an error.
+    with contextlib.suppress(OSError):
+        while part := os.read(terminal, 4096):
+            text += part
+    assert process.wait() == 0
+    lines = text.decode().splitlines()
     os.close(terminal)
     assert lines[0].endswith(": hello you") and lines[1].endswith(": failed")
     assert (lines[2], lines[-2]) == ("Traceback (most recent call last):", "ZeroDivisionError: division by zero")

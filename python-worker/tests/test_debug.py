@@ -59,6 +59,12 @@ class Terminal:
         self._position = match.end()
         return match
 
+    def has_exited(self) -> bool:
+        """Reads the output, because macOS delays the exit until then."""
+        if select.select([self.keyboard], [], [], 0)[0]:
+            self.output += os.read(self.keyboard, 65536).decode(errors="replace")
+        return self.process.poll() is not None
+
     def address(self) -> str:
         return self.expect(r'http service is running addr="(127.0.0.1:\d+)"')[1]
 
@@ -73,9 +79,9 @@ def run_in_terminal(directory: Path, *options: str, setup: str = "pass") -> Iter
         yield Terminal(keyboard, device, process)
     finally:
         process.kill()
-        process.wait(TIMEOUT)
         os.close(keyboard)
         os.close(device)
+        process.wait(TIMEOUT)
 
 
 def test_breakpoint_works_in_the_terminal(tmp_path: Path) -> None:
@@ -106,9 +112,11 @@ def test_breakpoint_works_in_the_terminal(tmp_path: Path) -> None:
         terminal.expect(r"\(Pdb\) ")
         terminal.type("\x03")
         terminal.expect("terminating server")
-        assert terminal.process.wait(TIMEOUT) == 0
+        wait_until(terminal.has_exited, "the server ends")
+        assert terminal.process.returncode == 0
         wait_until(lambda: not is_running(pid), "the worker at the breakpoint ends")
-        assert termios.tcgetattr(terminal.device) == settings
+        if sys.platform == "linux":  # macOS revokes a terminal at the end of its session
+            assert termios.tcgetattr(terminal.device) == settings
         assert "|2>" not in terminal.output and "blocking call" not in terminal.output
 
 

@@ -120,3 +120,25 @@ def test_code_with_all_its_packages_runs_once_and_gets_no_check(tmp_path: Path, 
     (tmp_path / "absent.py").write_text("print('imported')")
     status, result, errors = read(tmp_path, python_path, "", "server.append_worker(Model)")
     assert (status, result["spec"]["stages"][0]["env"], errors) == (0, [], "imported\n")
+
+
+@pytest.mark.parametrize(
+    "message", ["dlopen(a.so, 0x0002): Library not loaded: @rpath/b.dylib", "dlopen(b, 6): tried: 'b' (no such file)"]
+)
+def test_a_package_may_lack_its_library_on_macos(tmp_path: Path, python_path: str, message: str) -> None:
+    (packages := tmp_path / "site-packages").mkdir()
+    (packages / "absent.py").write_text(f"raise OSError({message!r})")
+    status, _, errors = read(tmp_path, f"{python_path}:{packages}", "", "server.append_worker(Model)")
+    assert status == 0 and "not installed here: absent;" in errors
+
+
+def test_a_script_from_macos_keeps_its_start_method_but_not_its_library(tmp_path: Path, python_path: str) -> None:
+    top = """
+import multiprocessing, sysconfig
+multiprocessing.get_all_start_methods = lambda: ["spawn", "fork", "forkserver"]
+multiprocessing.set_start_method("spawn")
+sysconfig.get_path = lambda name: "/opt/homebrew/opt/python/lib"
+"""
+    (tmp_path / "absent.py").touch()
+    _, result, _ = read(tmp_path, python_path, top, "server.append_worker(Model)")
+    assert result["spec"]["stages"][0]["env"] == [{"MOSEC_INTERNAL_LAUNCH": '{"start_method": "spawn"}'}]

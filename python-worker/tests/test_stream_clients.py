@@ -1,10 +1,10 @@
 """Tests generators with clients that read slowly or disconnect."""
 
-import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 from kit import wait_until
 from processes import max_memory
@@ -32,7 +32,7 @@ def test_abandoned_streams_leave_nothing_behind(service: StreamService) -> None:
         wait_until(lambda: service.status("Async")["tasks"] <= idle["tasks"], "all tasks have ended")
 
     def open_files() -> int:
-        return sum(len(os.listdir(f"/proc/{pid}/fd")) for pid in pids)
+        return sum(psutil.Process(pid).num_fds() for pid in pids)
 
     idle = service.status("Async")
     pids = (idle["pid"], service.process.pid)

@@ -1,6 +1,7 @@
 """Plugin for pytest. Selects the long tests, and adds the output of running processes to the report of a failure."""
 
 import os
+import resource
 from collections.abc import Generator
 
 import pytest
@@ -11,6 +12,10 @@ from .process import Process
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "long: runs only with MOSEC_TEST_LONG=1, which `make FULL=1` sets")
     config.addinivalue_line("markers", "slow: belongs to `make test-python-slow` instead of `make test`")
+    # The default of macOS is 256, and some tests have more clients.
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if 0 < soft < 1024 <= hard:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (1024, hard))
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -5,11 +5,16 @@ import json
 import os
 import signal
 import subprocess
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, Self
 
 from .waiting import TIMEOUT, T, wait_until
+
+_SWITCH = {"MOSEC_TEST_PORTABLE": "1"} if os.environ.get("MOSEC_TEST_PORTABLE") == "1" else {}
+#: Whether the tests run the code for macOS. The kit then also works as it does there.
+IS_PORTABLE = sys.platform != "linux" or bool(_SWITCH)
 
 
 class Process:
@@ -79,7 +84,8 @@ class Process:
         if self in self.active:
             self.active.remove(self)
             if self._has_group:
-                with contextlib.suppress(ProcessLookupError):
+                # macOS denies signals to a group that has only zombies.
+                with contextlib.suppress(ProcessLookupError, PermissionError):
                     os.killpg(self.pid, signal.SIGKILL)
         self.stop(signal.SIGKILL)
 
@@ -87,11 +93,14 @@ class Process:
 def environment(changes: Mapping[str, object] = {}, inherit: bool = True) -> dict[str, str]:
     """Returns the variables of this process except `MOSEC_*`, with `changes`. The value `None` removes one."""
     inherited = {name: value for name, value in os.environ.items() if inherit and not name.startswith("MOSEC_")}
-    return {name: str(value) for name, value in {**inherited, **changes}.items() if value is not None}
+    return {name: str(value) for name, value in {**inherited, **_SWITCH, **changes}.items() if value is not None}
 
 
 def is_running(pid: int) -> bool:
     """Returns whether the process exists and is not a zombie."""
+    if IS_PORTABLE:
+        state = subprocess.run(["/bin/ps", "-o", "stat=", "-p", str(pid)], stdout=subprocess.PIPE).stdout
+        return state.strip()[:1] not in (b"", b"Z")
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except (FileNotFoundError, ProcessLookupError):

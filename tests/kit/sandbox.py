@@ -28,7 +28,7 @@ class Sandbox:
         self._temporary = tempfile.TemporaryDirectory(prefix="mosec-", dir="/tmp", ignore_cleanup_errors=True)
         self._inherit = inherit
         self._commands: list[Process] = []
-        self.directory = Path(self._temporary.name)
+        self.directory = Path(self._temporary.name).resolve()  # /tmp is a link on macOS
         self.programs = programs
         self.daemons: dict[str, Process] = {}
         self.env: dict[str, object] = {"TMPDIR": self.directory, "XDG_RUNTIME_DIR": self.directory}

@@ -1,6 +1,10 @@
-"""Plugin for pytest. In CI, a test that skips fails, unless allowed.txt lists it. skip.rs does the same for Rust."""
+"""Plugin for pytest. In CI, a test that skips fails, unless allowed.txt lists it. skip.rs does the same for Rust.
+
+With the portable code, it also skips the tests in linux_only.txt.
+"""
 
 import os
+import sys
 from collections.abc import Generator
 from pathlib import Path
 
@@ -9,8 +13,22 @@ import pytest
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 IS_CI = os.environ.get("CI", "") not in ("", "false")
-_LINES = (HERE / "allowed.txt").read_text().splitlines()
-ALLOWED = tuple(line.partition("  ")[0] for line in _LINES if "  " in line and not line.startswith("#"))
+IS_PORTABLE = sys.platform != "linux" or os.environ.get("MOSEC_TEST_PORTABLE") == "1"
+
+
+def _read_list(file: str) -> dict[str, str]:
+    lines = (HERE / file).read_text().splitlines()
+    return dict(line.split("  ", 1) for line in lines if "  " in line and not line.startswith("#"))
+
+
+SKIPPED = _read_list("linux_only.txt") if IS_PORTABLE else {}
+ALLOWED = (*_read_list("allowed.txt"), *SKIPPED)
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    for start, reason in SKIPPED.items():
+        if _name(item).startswith(start):
+            item.add_marker(pytest.mark.skip(reason=f"needs Linux: {reason.strip()}"))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -32,8 +50,12 @@ def pytest_make_collect_report(
 def _check(report: pytest.TestReport | pytest.CollectReport, node: pytest.Item | pytest.Collector) -> None:
     if not (IS_CI and report.skipped) or hasattr(report, "wasxfail"):
         return
-    name = f"{os.path.relpath(node.path, ROOT)}::{node.name}"
+    name = _name(node)
     if not name.startswith(ALLOWED):
         reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else report.longrepr
         report.outcome = "failed"
         report.longrepr = f"{name} skipped in CI ({reason}): make it run, or list it in tests/skips/allowed.txt"
+
+
+def _name(node: pytest.Item | pytest.Collector) -> str:
+    return f"{os.path.relpath(node.path, ROOT)}::{node.name}"
