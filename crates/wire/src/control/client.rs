@@ -4,18 +4,25 @@
 use std::collections::VecDeque;
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::future::select_ok;
 use parking_lot::Mutex;
 use rand::Rng;
+use rand::seq::IndexedRandom as _;
+use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
 use super::call::{Call, Service};
-use super::endpoint::{Channels, EndpointError};
+use super::endpoint::{CONNECT_TIMEOUT, Channels, EndpointError};
 use super::{LEADER_KEY, MAX_MESSAGE_BYTES, REVOKED_KEY, proto};
 use crate::tls::{Identity, LiveIdentity};
+
+/// Behind forwarded ports, one of this many attempts tries a reported address, in case the network has changed. The others
+/// last longer than an election.
+const FORWARDED_ATTEMPTS: u32 = 24;
 
 /// Addresses of the control plane, and time limits for calls.
 #[derive(Clone)]
@@ -77,6 +84,8 @@ struct Shared {
     preferred: Mutex<Option<String>>,
     /// Current addresses of the members, as reported by the control plane.
     reported: Mutex<Vec<String>>,
+    /// Whether only the configured addresses lead to members, as through an SSH tunnel.
+    is_forwarded: AtomicBool,
     /// Identifies this client, so that the control plane can ignore repeated writes.
     name: String,
     seq: AtomicU64,
@@ -100,6 +109,7 @@ impl ControlClient {
             channels: Mutex::new(channels),
             preferred: Mutex::new(None),
             reported: Mutex::default(),
+            is_forwarded: AtomicBool::new(false),
             name: format!("{:032x}", rand::rng().random::<u128>()),
             seq: AtomicU64::new(1),
             config,
@@ -224,13 +234,28 @@ impl ControlClient {
         }
     }
 
+    /// Checks whether any of the addresses that `source` has reported can be reached.
+    ///
+    /// If not, waiting for each of them after an election would take longer than the lease of a node.
+    pub(super) async fn detect_forwarding(self, source: String) {
+        let reported = self.shared.reported.lock().clone();
+        let mut is_forwarded = !reported.is_empty() && !reported.contains(&source);
+        if is_forwarded {
+            let attempts = Vec::from_iter(reported.into_iter().map(TcpStream::connect).map(Box::pin));
+            let connected = tokio::time::timeout(CONNECT_TIMEOUT, select_ok(attempts)).await;
+            is_forwarded = !matches!(connected, Ok(Ok(_)));
+        }
+        self.shared.is_forwarded.store(is_forwarded, Ordering::Relaxed);
+    }
+
     /// Returns the addresses of the members: those that the control plane reported, and the configured ones.
     pub(super) fn member_addresses(&self) -> MemberAddresses {
         let reported = self.shared.reported.lock().clone();
         let configured = self.shared.config.endpoints.iter();
-        let others = configured.filter(|address| !reported.contains(address)).cloned();
+        let others = Vec::from_iter(configured.filter(|address| !reported.contains(address)).cloned());
         MemberAddresses {
-            others: others.collect(),
+            is_forwarded: !others.is_empty() && self.shared.is_forwarded.load(Ordering::Relaxed),
+            others,
             reported,
         }
     }
@@ -271,6 +296,8 @@ pub(super) struct MemberAddresses {
     reported: Vec<String>,
     /// Configured, but not reported. Tried last, because these members may no longer exist.
     others: Vec<String>,
+    /// Whether only `others` can be reached.
+    is_forwarded: bool,
 }
 
 impl MemberAddresses {
@@ -284,10 +311,14 @@ impl MemberAddresses {
             }
             addresses
         };
-        rotated(self.reported)
-            .into_iter()
-            .chain(rotated(self.others))
-            .collect()
+        rotated(if self.is_forwarded {
+            Vec::new()
+        } else {
+            self.reported
+        })
+        .into_iter()
+        .chain(rotated(self.others))
+        .collect()
     }
 }
 
@@ -333,13 +364,17 @@ impl MemberSelector {
     }
 
     /// Records a failure and returns the pause before the next attempt. If the member reported the leader's address,
-    /// the next attempt uses it.
+    /// the next attempt uses it, except behind forwarded ports.
     ///
     /// The pause grows from 20 ms to 320 ms, and half of it is random.
     pub(super) fn record_failure(&mut self, leader: Option<String>) -> Duration {
-        self.preferred = leader;
         let base = 20 << self.failures.min(4);
         self.failures += 1;
+        self.preferred = match (self.addresses.is_forwarded, self.failures % FORWARDED_ATTEMPTS) {
+            (false, _) => leader,
+            (true, 0) => leader.or_else(|| self.addresses.reported.choose(&mut rand::rng()).cloned()),
+            (true, _) => None,
+        };
         Duration::from_millis(base / 2 + rand::rng().random_range(0..=base / 2))
     }
 
@@ -417,7 +452,7 @@ mod tests {
         let endpoints: Vec<_> = ["a:1", "b:1", "c:1"].map(String::from).to_vec();
         let addresses = MemberAddresses {
             others: endpoints.clone(),
-            reported: vec![],
+            ..Default::default()
         };
         let mut members = MemberSelector::new(addresses, Some("x:1".into()));
         assert_eq!(members.next(), "x:1");
@@ -444,6 +479,26 @@ mod tests {
         tried.sort();
         assert_eq!(tried, ["b:1", "c:1", "d:1"]);
         assert_eq!(members.next(), "a:1");
+    }
+
+    #[tokio::test]
+    async fn reported_addresses_are_rarely_tried_if_only_forwarded_ports_work() {
+        let closed = crate::port::Port::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let open = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = ControlClient::new(ClientConfig::new(vec!["a:1".into()], None)).unwrap();
+        for (leader, expected) in [
+            (closed.local_addr(), 1),
+            (open.local_addr().unwrap(), FORWARDED_ATTEMPTS),
+        ] {
+            client.update_members(vec![leader.to_string()]);
+            client.clone().detect_forwarding("a:1".into()).await;
+            let (mut members, mut attempts) = (client.member_selector(), 0);
+            for _ in 0..FORWARDED_ATTEMPTS {
+                members.record_failure(Some(leader.to_string()));
+                attempts += u32::from(members.next() != "a:1");
+            }
+            assert_eq!(attempts, expected);
+        }
     }
 
     #[tokio::test]

@@ -17,7 +17,7 @@ use super::ALPN;
 use crate::tls::{self, Fingerprint, Identity, LimitedStream, LiveIdentity, Role, TlsError};
 
 /// Time limit for the TCP and TLS handshake. It is short, because another member usually responds if this one does not.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between HTTP/2 pings. With `PING_TIMEOUT`, a broken connection is closed within 8 seconds.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// Time limit for the response to an HTTP/2 ping.
