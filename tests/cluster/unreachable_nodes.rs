@@ -1,16 +1,17 @@
 //! Tests agents that can reach the control plane, but cannot be reached by gateways or other agents.
 
-use std::net::UdpSocket;
+use std::net::{TcpListener, UdpSocket};
 
 use mosec_tests::{
-    Cluster, Options, Relay, TIMEOUT, assert_contains, eventually, service_manifest, wait_until,
+    Cluster, Options, Relay, TIMEOUT, assert_contains, eventually, service_manifest, unused_address,
+    wait_until,
 };
 
-/// Returns a socket that receives packets but never responds.
-fn silent_socket() -> anyhow::Result<(UdpSocket, String)> {
-    let socket = UdpSocket::bind("127.0.0.1:0")?;
-    let address = socket.local_addr()?.to_string();
-    Ok((socket, address))
+/// Returns a port that responds to neither UDP nor TCP, and its address.
+fn silent_port() -> anyhow::Result<((UdpSocket, TcpListener), String)> {
+    let address = unused_address();
+    let port = (UdpSocket::bind(&address)?, TcpListener::bind(&address)?);
+    Ok((port, address))
 }
 
 fn manifest(pipeline: &str, first: &str, second: &str) -> String {
@@ -34,7 +35,7 @@ async fn start_cluster(address: &str) -> anyhow::Result<Cluster> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unreachable_node_gets_no_requests_and_is_reported() -> anyhow::Result<()> {
-    let (_socket, address) = silent_socket()?;
+    let (_port, address) = silent_port()?;
     let mut cluster = start_cluster(&address).await?;
     let pair = manifest("pair", "replicas: 2", "node_selector: {zone: a}");
     cluster.deploy(&pair)?;
@@ -100,7 +101,7 @@ async fn unreachable_node_gets_no_requests_and_is_reported() -> anyhow::Result<(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_are_rejected_if_no_replica_is_reachable() -> anyhow::Result<()> {
-    let (_socket, address) = silent_socket()?;
+    let (_port, address) = silent_port()?;
     let mut cluster = Cluster::start(Options::one_member()).await?;
     let (on_a, on_b) = ("node_selector: {zone: a}", "node_selector: {zone: b}");
     cluster.deploy(&manifest("first-unreachable", on_b, on_a))?;
@@ -231,7 +232,7 @@ async fn change_beside_unreachable_node(sender: Option<&str>, change: Change) ->
     }
     let manifest = service_manifest("p", &settings);
     cluster.deploy(&manifest)?;
-    let (_socket, address) = silent_socket()?;
+    let (_port, address) = silent_port()?;
     cluster.set_advertised_address("b", Some(&address));
     cluster.join_agent("b")?;
     cluster.join_agent("d")?;

@@ -18,12 +18,14 @@ impl Proxy {
         let address = unused_address();
         let listener = TcpListener::bind(&address).await?;
         let (blocked, receiver) = watch::channel(false);
-        tokio::spawn(async move {
-            while let Ok((near, _)) = listener.accept().await {
-                tokio::spawn(forward(near, to.clone(), receiver.clone()));
-            }
-        });
+        tokio::spawn(serve(listener, to, receiver));
         Ok(Self { address, blocked })
+    }
+}
+
+pub(crate) async fn serve(listener: TcpListener, to: String, blocked: watch::Receiver<bool>) {
+    while let Ok((near, _)) = listener.accept().await {
+        tokio::spawn(forward(near, to.clone(), blocked.clone()));
     }
 }
 

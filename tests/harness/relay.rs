@@ -1,19 +1,26 @@
 //! Forwards the UDP packets of one link, so that a test can interrupt its network.
+//!
+//! The TCP port is closed, so the link has no other way. Only in a network without UDP, the relay forwards TCP instead.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use tokio::net::UdpSocket;
-use tokio::sync::Notify;
+use tokio::net::{TcpListener, UdpSocket};
+use tokio::sync::{Notify, watch};
 
-use crate::unused_address;
+use crate::{proxy, unused_address};
+
+/// Returns whether the test runs in the network of `tests/links/without-udp`.
+pub(crate) fn is_udp_dropped() -> bool {
+    std::env::var_os("MOSEC_TEST_WITHOUT_UDP").is_some()
+}
 
 /// Stands between an agent and a single upstream.
 pub struct Relay {
     pub address: String,
     socket: Arc<UdpSocket>,
-    is_blocked: Arc<AtomicBool>,
+    is_blocked: watch::Sender<bool>,
     is_inbound_blocked: Arc<AtomicBool>,
     rebind: Arc<Notify>,
 }
@@ -25,7 +32,7 @@ impl Relay {
         Ok(Self {
             address,
             socket,
-            is_blocked: Arc::default(),
+            is_blocked: watch::Sender::new(false),
             is_inbound_blocked: Arc::default(),
             rebind: Arc::default(),
         })
@@ -33,13 +40,21 @@ impl Relay {
 
     /// Forwards packets until the test ends.
     pub fn forward_to(&self, agent: SocketAddr) {
-        let (socket, is_blocked) = (self.socket.clone(), self.is_blocked.clone());
+        let (socket, is_blocked) = (self.socket.clone(), self.is_blocked.subscribe());
+        if is_udp_dropped() {
+            let address = self.address.clone();
+            tokio::spawn(async move {
+                let listener = TcpListener::bind(address).await.expect("the address is unused");
+                proxy::serve(listener, agent.to_string(), is_blocked).await;
+            });
+            return;
+        }
         let is_inbound_blocked = self.is_inbound_blocked.clone();
         tokio::spawn(async move {
             let (mut packet, mut upstream) = (vec![0; 1 << 16], None);
             while let Ok((length, from)) = socket.recv_from(&mut packet).await {
                 // Probes for an exited peer have one byte, and come from another socket.
-                if length <= 1 || is_blocked.load(Ordering::Relaxed) {
+                if length <= 1 || *is_blocked.borrow() {
                     continue;
                 }
                 if from != agent {
@@ -90,13 +105,13 @@ impl Relay {
         self.rebind.notify_one();
     }
 
-    /// Sets whether the packets to the agent are lost.
+    /// Sets whether the UDP packets to the agent are lost.
     pub fn set_inbound_blocked(&self, is_blocked: bool) {
         self.is_inbound_blocked.store(is_blocked, Ordering::Relaxed);
     }
 
     /// Sets whether all packets are lost.
     pub fn set_blocked(&self, is_blocked: bool) {
-        self.is_blocked.store(is_blocked, Ordering::Relaxed);
+        self.is_blocked.send_replace(is_blocked);
     }
 }

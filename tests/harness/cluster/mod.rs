@@ -379,6 +379,12 @@ impl Cluster {
     /// Stops the cluster and deletes its directory, which contains the logs. Call this at the end of a successful
     /// test.
     pub fn clean_up(mut self) {
+        if crate::relay::is_udp_dropped() {
+            let logs = String::from_iter(self.daemons().map(Daemon::log));
+            let links = Vec::from_iter(logs.lines().filter(|line| line.contains("link is up")));
+            let use_tcp = links.iter().all(|line| line.contains(r#""transport":"tcp""#));
+            assert!(use_tcp && !links.is_empty(), "expected links over TCP: {links:?}");
+        }
         self.dir.disable_cleanup(false);
     }
 
