@@ -12,13 +12,14 @@ pub mod rollout;
 pub(crate) mod scaling;
 pub mod view;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use mosec_types::feature::{Feature, Features};
 use mosec_types::load::LoadReport;
+use mosec_types::reach::Transport;
 use mosec_types::traffic::Counts;
 use mosec_types::{HistoryId, Incarnation, NodeId, Revision, StageKey, Unreachable, WorkerStatus};
 use mosec_wire::control::proto::AuthorityReport;
@@ -74,7 +75,7 @@ impl LeaderState {
         // No link counts as open or broken until the known processes have had time to report.
         let gateways = model.gateways.keys().map(|name| Upstream::Gateway(name));
         for from in gateways.chain(model.nodes.keys().map(Upstream::Agent)) {
-            leases.links.record(from, Some(BTreeSet::new()), Vec::new(), now);
+            leases.links.record(from, Some(BTreeMap::new()), Vec::new(), now);
         }
         Self {
             term,
@@ -179,7 +180,7 @@ impl LeaderState {
         &mut self,
         model: &Model,
         from: Upstream<'_>,
-        linked: Option<BTreeSet<NodeId>>,
+        linked: Option<BTreeMap<NodeId, Transport>>,
         unreachable: &[Unreachable],
         now: Instant,
     ) -> bool {
@@ -254,7 +255,7 @@ pub struct GatewayReport {
     /// All nodes that the gateway currently cannot reach.
     pub unreachable: Vec<Unreachable>,
     /// The nodes that respond on its links. `None` for gateways of earlier releases.
-    pub linked: Option<BTreeSet<NodeId>>,
+    pub linked: Option<BTreeMap<NodeId, Transport>>,
     /// `None` for gateways of earlier releases.
     pub load: Option<LoadReport>,
     pub metrics: Option<MetricsEndpoint>,
@@ -266,7 +267,7 @@ pub(crate) struct Heartbeat {
     pub(crate) workers: Vec<WorkerStatus>,
     pub(crate) settings: AgentSettings,
     pub(crate) unreachable: Vec<Unreachable>,
-    pub(crate) linked: Option<BTreeSet<NodeId>>,
+    pub(crate) linked: Option<BTreeMap<NodeId, Transport>>,
     pub(crate) load: LoadReport,
 }
 

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use mosec_types::reach::Transport;
 use mosec_types::{Incarnation, NodeId};
 
 use super::reach::REPORT_TTL;
@@ -40,7 +41,7 @@ pub(crate) struct LinkReports {
 struct Report {
     received: Instant,
     /// `None` for processes of earlier releases, which report only failures.
-    linked: Option<BTreeSet<NodeId>>,
+    linked: Option<BTreeMap<NodeId, Transport>>,
     /// The agents that it cannot reach, and since when.
     failing: BTreeMap<NodeId, (Incarnation, Instant)>,
 }
@@ -52,7 +53,7 @@ impl LinkReports {
     pub(crate) fn record(
         &mut self,
         from: Upstream<'_>,
-        linked: Option<BTreeSet<NodeId>>,
+        linked: Option<BTreeMap<NodeId, Transport>>,
         failing: Vec<(NodeId, Incarnation)>,
         now: Instant,
     ) -> bool {
@@ -88,7 +89,7 @@ impl LinkReports {
         let lists = self.gateways.values().filter_map(|it| it.linked.as_ref());
         let lists = Vec::from_iter(lists.filter(|it| !it.is_empty()));
         let mut counts = BTreeMap::<_, usize>::new();
-        for node in lists.iter().copied().flatten() {
+        for node in lists.iter().copied().flat_map(BTreeMap::keys) {
             *counts.entry(node).or_default() += 1;
         }
         self.compared = self.gateways.len();
@@ -134,6 +135,16 @@ impl LinkReports {
         }
     }
 
+    /// Returns the number of upstreams that reach each node with each transport.
+    pub(crate) fn counts(&self) -> BTreeMap<(&NodeId, Transport), u32> {
+        let mut counts = BTreeMap::new();
+        let reports = self.gateways.values().chain(self.agents.values());
+        for (node, &transport) in reports.filter_map(|it| it.linked.as_ref()).flatten() {
+            *counts.entry((node, transport)).or_default() += 1;
+        }
+        counts
+    }
+
     pub(crate) fn partitions(&self) -> Partitions {
         let mut all = Partitions::default();
         let gateways = self.gateways.values().map(|it| (None, it));
@@ -174,7 +185,7 @@ impl Report {
     fn is_open(&self, to: &NodeId) -> bool {
         self.linked
             .as_ref()
-            .map_or(!self.failing.contains_key(to), |it| it.contains(to))
+            .map_or(!self.failing.contains_key(to), |it| it.contains_key(to))
     }
 
     fn is_broken(&self, to: &NodeId) -> bool {
@@ -223,12 +234,18 @@ mod tests {
                 ("x", &["a", "b"], None),
                 ("y", &["a"], Some("b")),
             ] {
-                let linked = Some(linked.iter().map(|name| node_id(name)).collect());
+                let linked = Some(
+                    linked
+                        .iter()
+                        .map(|name| (node_id(name), Transport::Tcp))
+                        .collect(),
+                );
                 let failing = Vec::from_iter(failing.map(|name| (node_id(name), Incarnation(1))));
                 links.record(Upstream::Gateway(gateway), linked, failing, now);
             }
         }
         assert!(links.partitions().of_each_gateway.is_empty());
+        assert_eq!(Vec::from_iter(links.counts().into_values()), [2, 1, 1]);
         links.remove_gateway("z");
         links.forget_old(start + BROKEN_AFTER);
         assert_eq!(links.partitions().of_each_gateway.len(), 1);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use mosec_types::reach::Transport;
 use mosec_types::topology::Node;
 use mosec_types::{NodeId, Unreachable};
 use mosec_wire::LinkError;
@@ -24,8 +25,8 @@ const MAX_REPEAT_PAUSE: Duration = Duration::from_secs(3600);
 #[derive(Debug, Clone, Default)]
 pub struct Outages {
     unreachable: Arc<Mutex<BTreeMap<NodeId, Weak<Unreachable>>>>,
-    /// One entry for each [`Linked`]. A node has two while its link is replaced.
-    linked: watch::Sender<Vec<NodeId>>,
+    /// One entry for each [`Linked`], oldest first. A node has two while its link is replaced.
+    linked: watch::Sender<Vec<(NodeId, Transport)>>,
 }
 
 impl Outages {
@@ -37,7 +38,7 @@ impl Outages {
     }
 
     /// Returns the nodes that respond on their links. A node that is in neither list is silent, or has not been tried for long.
-    pub fn linked(&self) -> watch::Receiver<Vec<NodeId>> {
+    pub fn linked(&self) -> watch::Receiver<Vec<(NodeId, Transport)>> {
         self.linked.subscribe()
     }
 
@@ -49,20 +50,26 @@ impl Outages {
 }
 
 /// The time in which a node responds on a link. Ends when this is dropped.
-pub(crate) struct Linked<'a>(&'a Outages, &'a NodeId);
+pub(crate) struct Linked<'a>(&'a Outages, (NodeId, Transport));
 
 impl<'a> Linked<'a> {
-    pub(crate) fn begin(outages: &'a Outages, node: &'a NodeId) -> Self {
-        outages.linked.send_modify(|nodes| nodes.push(node.clone()));
-        Self(outages, node)
+    pub(crate) fn begin(outages: &'a Outages, node: &NodeId, is_tcp_only: bool) -> Self {
+        let transport = if is_tcp_only {
+            Transport::Tcp
+        } else {
+            Transport::Quic
+        };
+        let entry = (node.clone(), transport);
+        outages.linked.send_modify(|nodes| nodes.push(entry.clone()));
+        Self(outages, entry)
     }
 }
 
 impl Drop for Linked<'_> {
     fn drop(&mut self) {
         self.0.linked.send_modify(|nodes| {
-            if let Some(at) = nodes.iter().position(|node| node == self.1) {
-                nodes.swap_remove(at);
+            if let Some(at) = nodes.iter().position(|entry| *entry == self.1) {
+                nodes.remove(at);
             }
         });
     }

@@ -44,6 +44,8 @@ pub(crate) fn in_status(scope: &Scope, status: &mut proto::StatusResponse) {
             last_contact_ms: _,
             unreachable: _,
             unreachable_from: _,
+            quic_links: _,
+            tcp_links: _,
             missing_features: _,
         } = status;
         let name = node.as_ref().map_or("", |node| &node.id);

@@ -1,9 +1,11 @@
 //! The cluster status, as seen by the leader.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use mosec_types::NodeId;
 use mosec_types::feature::{Feature, Features};
+use mosec_types::reach::Transport;
 use mosec_types::topology::{Node, Phase, Placement};
 use mosec_types::units::to_millis;
 use mosec_wire::control::proto;
@@ -30,9 +32,12 @@ pub(crate) fn build(api: &Api) -> proto::StatusResponse {
         let unreachable =
             leader_state.map(|leader_state| leader_state.unreachable.reports_by_node(Instant::now()));
         let unreachable = unreachable.unwrap_or_default();
+        let links = leader_state
+            .map(|it| it.leases.links.counts())
+            .unwrap_or_default();
         let status = |node: &Node| {
             let found = unreachable.get(&node.id).map(Vec::as_slice);
-            node_status(node, leader_state, found.unwrap_or_default())
+            node_status(node, leader_state, found.unwrap_or_default(), &links)
         };
         model.nodes.values().map(status).collect()
     };
@@ -130,6 +135,7 @@ fn node_status(
     node: &Node,
     leader_state: Option<&LeaderState>,
     unreachable: &[UnreachableReport<'_>],
+    links: &BTreeMap<(&NodeId, Transport), u32>,
 ) -> proto::NodeStatus {
     let lease = leader_state.and_then(|it| it.leases.get(node));
     let recent = leader_state.and_then(|it| it.loads.recent_of_node(&node.id, Instant::now()));
@@ -143,6 +149,8 @@ fn node_status(
     proto::NodeStatus {
         unreachable: current_reports().take(MAX_REPORTERS).map(to_message).collect(),
         unreachable_from: current_reports().count().try_into().unwrap_or(u32::MAX),
+        quic_links: links.get(&(&node.id, Transport::Quic)).copied().unwrap_or(0),
+        tcp_links: links.get(&(&node.id, Transport::Tcp)).copied().unwrap_or(0),
         node: Some(node.into()),
         gpu_use: recent.iter().flat_map(|it| &it.gpus).map(Into::into).collect(),
         missing_features: lease

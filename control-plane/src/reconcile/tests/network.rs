@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use mosec_types::reach::Transport;
 use mosec_types::topology::{Deployment, NodeHealth};
 use mosec_types::{NodeId, Unreachable};
 
@@ -44,7 +45,7 @@ impl Network {
         from: Upstream<'_>,
         lost: &[NodeId],
         now: Instant,
-    ) -> (BTreeSet<NodeId>, Vec<Unreachable>) {
+    ) -> (BTreeMap<NodeId, Transport>, Vec<Unreachable>) {
         let (name, is_gateway) = match from {
             Upstream::Gateway(name) => (name, true),
             Upstream::Agent(node) => (node.as_str(), false),
@@ -60,7 +61,7 @@ impl Network {
             .flat_map(|it| &it.placements)
             .filter(|at| (at.stage.0 == 0) == is_gateway);
         let needed = BTreeSet::from_iter(targets.map(|at| &at.node));
-        let (mut linked, mut unreachable) = (BTreeSet::new(), Vec::new());
+        let (mut linked, mut unreachable) = (BTreeMap::new(), Vec::new());
         for node in model.nodes.values().filter(|it| it.id.as_str() != name) {
             let key = (name.to_owned(), node.id.clone());
             let has_failed = self.links.get(&key).is_some_and(|&at| now >= at);
@@ -69,7 +70,7 @@ impl Network {
                 self.links.remove(&key);
             } else if self.passes(name, node.id.as_str()) && !lost.contains(&node.id) {
                 self.links.insert(key, now + MAX_PAUSE + CONNECT_TIMEOUT);
-                linked.insert(node.id.clone());
+                linked.insert(node.id.clone(), Transport::Quic);
             } else if has_failed {
                 unreachable.push(Unreachable::new(node.id.clone(), &node.address, "no response"));
             } else {

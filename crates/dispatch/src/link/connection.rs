@@ -139,7 +139,8 @@ async fn receive(
                     link.recall_requests();
                     linked = None;
                 } else {
-                    linked.get_or_insert_with(|| Linked::begin(&registry.metrics().outages, &link.node));
+                    let outages = &registry.metrics().outages;
+                    linked.get_or_insert_with(|| Linked::begin(outages, &link.node, link.sender.is_tcp_only()));
                 }
                 continue;
             }

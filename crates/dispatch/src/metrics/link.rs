@@ -35,7 +35,7 @@ const GAUGES: [ReadMetric<LinkValues>; 4] = [
     (
         "mosec_link_tcp_connected",
         "Whether large requests and responses use TCP (1) or QUIC (0). They use QUIC if TCP is blocked or the node is on the same host.",
-        |(stats, _)| f64::from(u8::from(stats.has_tcp)),
+        |(stats, _)| f64::from(u8::from(stats.has_tcp || stats.is_tcp_only)),
     ),
 ];
 

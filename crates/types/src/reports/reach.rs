@@ -1,4 +1,4 @@
-//! Reports about nodes that a process cannot connect to.
+//! Reports about nodes that a process can and cannot connect to.
 
 use crate::id::NodeId;
 use crate::text::first_bytes;
@@ -8,6 +8,14 @@ pub const MAX_UNREACHABLE: usize = 64;
 
 /// Maximum length of an address and of a cause in a report. Host names have at most 253 bytes, and causes are one line.
 pub const MAX_TEXT_BYTES: usize = 512;
+
+/// The way in which a link reaches its node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Transport {
+    Quic,
+    /// TLS and TCP alone, because UDP does not arrive.
+    Tcp,
+}
 
 /// A node that a process cannot connect to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -8,6 +8,7 @@ use futures_util::Stream;
 use mosec_types::feature::Feature;
 use mosec_types::load::LoadReport;
 use mosec_types::peers::Peers;
+use mosec_types::reach::Transport;
 use mosec_types::{Capacity, Incarnation, NodeId, StageKey, Unreachable, WorkerStatus};
 use rand::Rng;
 use tokio::sync::{mpsc, watch};
@@ -63,7 +64,7 @@ pub struct Heartbeats {
     /// Returns the nodes that this one cannot reach, up to [`MAX_UNREACHABLE`](mosec_types::reach::MAX_UNREACHABLE).
     pub unreachable: Arc<dyn Fn() -> Vec<Unreachable> + Send + Sync>,
     /// Nodes that respond on its links. Changes are reported immediately. `None` if they are unknown.
-    pub linked: Option<watch::Receiver<Vec<NodeId>>>,
+    pub linked: Option<watch::Receiver<Vec<(NodeId, Transport)>>>,
     pub load: Arc<dyn Fn() -> LoadReport + Send + Sync>,
     /// Receives requests for worker logs. Requests are dropped if the channel is full, because members repeat them.
     pub log_requests: mpsc::Sender<LogRequest>,

@@ -108,6 +108,10 @@ impl NodeDescription {
         if node.cpus > 0.0 || node.memory > 0 {
             let _ = writeln!(text, "cpus {}  memory {}", node.cpus, format_size(node.memory));
         }
+        // Links over TCP are listed with the problems.
+        if node.quic_links > 0 && node.tcp_links == 0 {
+            let _ = writeln!(text, "{}", node_list::describe_links(node));
+        }
         if node.leaving > 0 {
             let _ = writeln!(text, "workers finishing their last requests: {}", node.leaving);
         }

@@ -120,6 +120,9 @@ pub(crate) struct NodeReport {
     pub(crate) unreachable: Vec<UnreachableReport>,
     /// Number of all processes that cannot reach its address.
     pub(crate) unreachable_from: u32,
+    /// Number of gateways and agents that reach it over QUIC, and over TCP alone.
+    pub(crate) quic_links: u32,
+    pub(crate) tcp_links: u32,
 }
 
 /// Report of a process that cannot reach a node.
@@ -370,6 +373,7 @@ impl Watchable for NodeReport {
     fn without_volatile_fields(&self) -> Self {
         Self {
             gpu_use: Vec::new(),
+            quic_links: 0,
             last_contact_ms: self.last_contact_ms.map(|_| 0),
             ..self.clone()
         }
@@ -549,6 +553,8 @@ fn reported_node(status: proto::NodeStatus) -> Option<Result<ReportedNode, Conve
                     .map(|found| UnreachableReport::new(node.id.as_str(), found))
                     .collect(),
                 unreachable_from: status.unreachable_from,
+                quic_links: status.quic_links,
+                tcp_links: status.tcp_links,
                 missing_features: status.missing_features,
                 name: node.id.into(),
                 health: node.health.name(),

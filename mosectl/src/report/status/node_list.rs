@@ -49,7 +49,7 @@ pub(crate) fn render(nodes: &[NodeReport]) -> String {
     text
 }
 
-/// Appends a line for each unusable GPU, and for each process that cannot reach a node.
+/// Appends a line for each unusable GPU, each node without UDP, and each process that cannot reach a node.
 pub(crate) fn append_node_problems(text: &mut String, nodes: &[NodeReport]) {
     let mut lines = Vec::new();
     for node in nodes {
@@ -58,6 +58,13 @@ pub(crate) fn append_node_problems(text: &mut String, nodes: &[NodeReport]) {
             lines.push(format!(
                 "GPU {number} of node {} is unusable: {reason}",
                 node.name
+            ));
+        }
+        if node.tcp_links > 0 {
+            lines.push(format!(
+                "node {} is reached without UDP: {}",
+                node.name,
+                describe_links(node)
             ));
         }
         lines.extend(node.unreachable.iter().map(UnreachableReport::to_line));
@@ -74,6 +81,10 @@ pub(crate) fn append_node_problems(text: &mut String, nodes: &[NodeReport]) {
     if !lines.is_empty() {
         let _ = writeln!(text, "\n{}", lines.join("\n"));
     }
+}
+
+pub(crate) fn describe_links(node: &NodeReport) -> String {
+    format!("links {} QUIC, {} TCP", node.quic_links, node.tcp_links)
 }
 
 /// Describes whether a node is healthy, reachable and drained.

@@ -293,6 +293,18 @@ fn memory_usage_is_shown_with_the_declared_memory() {
 }
 
 #[test]
+fn only_nodes_with_links_over_tcp_get_a_line() {
+    let mut response = response();
+    (response.nodes[0].quic_links, response.nodes[0].tcp_links) = (1, 2);
+    response.nodes[1].quic_links = 3;
+    let report = Report::try_from(response).unwrap();
+    for text in [table::render(&report), node_list::render(&report.nodes)] {
+        let lines = Vec::from_iter(text.lines().filter(|line| line.contains("QUIC")));
+        assert_eq!(lines, ["node a is reached without UDP: links 1 QUIC, 2 TCP"]);
+    }
+}
+
+#[test]
 fn an_unreachable_node_is_listed_with_source_and_cause() {
     let mut response = response();
     let from = |gateway: &str| proto::UnreachableFrom {
@@ -448,7 +460,7 @@ fn the_status_is_formatted_as_json() {
         "name": "a", "health": "up", "address": "127.0.0.1:7443", "incarnation": 17,
         "labels": {"gpu": "h200"}, "last_contact_ms": 420, "draining": false, "replicas": 2, "leaving": 0,
         "gpus": [], "gpu_numbers": [], "unusable_gpus": [], "cpus": 0.0, "memory": 0, "build": "0.1.0", "missing_features": [],
-        "unreachable": [], "unreachable_from": 0, "gpu_use": [],
+        "unreachable": [], "unreachable_from": 0, "quic_links": 0, "tcp_links": 0, "gpu_use": [],
     });
     assert_eq!(json["nodes"][0], node);
     let member = serde_json::json!({"id": 1, "address": "127.0.0.1:7400", "leader": true, "matched": 12, "last_contact_ms": null, "health": "up"});

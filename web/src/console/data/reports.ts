@@ -121,6 +121,8 @@ export interface Node {
   gpu_numbers: number[];
   unusable_gpus: { number: number; reason: string }[];
   gpu_use: { number: number; busy: Figure; memory_used: Figure; memory: Figure }[];
+  quic_links: number;
+  tcp_links: number;
   unreachable: { from: string; cause: string }[];
   cpus: number;
   memory: number;

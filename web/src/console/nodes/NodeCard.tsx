@@ -24,6 +24,7 @@ export function NodeCard({ title, node, users }: { title: ReactNode; node: Node;
     CPUs: count(node.cpus || null),
     Memory: size(node.memory || null),
     Address: node.address,
+    Links: node.quic_links || node.tcp_links ? `${node.quic_links} QUIC, ${node.tcp_links} TCP` : null,
     Version: node.build,
     Labels: labelsOf(node).join(", ") || null,
   };

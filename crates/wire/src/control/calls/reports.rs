@@ -2,6 +2,7 @@
 
 use mosec_types::feature::Feature;
 use mosec_types::load::LoadReport;
+use mosec_types::reach::Transport;
 use mosec_types::traffic::Counts;
 use mosec_types::{NodeId, Revision, StageKey, Unreachable};
 
@@ -20,7 +21,7 @@ pub struct GatewayReport<'a> {
     /// Nodes that the gateway cannot reach, up to [`MAX_UNREACHABLE`](mosec_types::reach::MAX_UNREACHABLE).
     pub unreachable: &'a [Unreachable],
     /// Nodes that respond on its links. `None` if they are unknown.
-    pub linked: Option<&'a [NodeId]>,
+    pub linked: Option<&'a [(NodeId, Transport)]>,
     /// Whether this is the last report, because the gateway is shutting down.
     pub ends: bool,
     pub load: &'a LoadReport,
