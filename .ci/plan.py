@@ -58,6 +58,7 @@ STEPS = [
     suite("test-cluster", share=100),
     suite("test-portable", share=100),
     suite("test-jobs", share=100),
+    suite("test-links", share=100),
     # The models of the tutorial leave room only for a suite that mostly waits.
     suite("test-docs", share=80),
     # Its nodes unpack gigabytes, which would delay the logs of other clusters.

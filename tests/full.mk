@@ -3,7 +3,7 @@
 # Queues, batches, streams, calls and jobs: the path of a request.
 part.requests := test-python test-python-slow test-calls test-generation
 part.jobs := test-jobs
-part.cluster := test-cluster test-timing
+part.cluster := test-cluster test-timing test-links
 
 part.hosts := test-hosts test-observability
 part.portable := test-portable

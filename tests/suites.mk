@@ -24,7 +24,7 @@ LINUX_ONLY := $(addprefix --skip ,$(shell awk '/^[a-z0-9_:]+  / { print $$1 }' t
 SKIP_LINUX_ONLY = $(if $(filter Darwin 1,$(shell uname) $(MOSEC_TEST_PORTABLE)),$(LINUX_ONLY))
 
 test-slow: test-docs test-cluster test-timing test-examples test-compat test-generation test-hosts test-releases test-behavior test-portable
-test-slow: test-recipes test-web test-calls test-jobs test-python-slow test-clients test-models test-loom test-install test-observability ## run the suites that `make test` omits, except Compose and Kubernetes
+test-slow: test-links test-recipes test-web test-calls test-jobs test-python-slow test-clients test-models test-loom test-install test-observability ## run the suites that `make test` omits, except Compose and Kubernetes
 
 test-python: wheel-dev $(if $(FULL),target/plasma-venv/.wheel-dev) ## test the Python package
 	$(BIN)/stubtest mosec._native
@@ -65,6 +65,18 @@ test-cluster: wheel-dev programs ## test simulated and real clusters, with failu
 test-timing: wheel-dev programs ## test the promises about time, which needs a quiet machine
 	sync  # The logs of the members would wait for the disk while it writes the files of earlier commands.
 	$(if $(NEXTEST),$(NEXTEST) --profile timing,@echo "== without nextest, test-cluster includes these tests")
+
+# Tests of tests/cluster for one response to each request, kills, updates, authentication and pauses.
+WITHOUT_UDP := retries::no_request_fails updates::quick:: certificates::only_the_http_port pauses::no_stream_or_request_fails
+ifdef FULL
+WITHOUT_UDP := faults:: soak:: retries:: streams:: generators:: engines::streams updates:: rollout:: pauses:: security::agents \
+  security::new certificates::only certificates::certificates revocation::a_ revocation::long:: ca_rotation:: --skip new_source_ports
+endif
+
+test-links: wheel-dev programs ## test clusters in a network without UDP, and a node behind an SSH tunnel
+	PYTHONPATH=tests $(BIN)/python -c 'from kit.postgres import find_program; find_program("sshd", "openssh-server")'
+	tests/links/without-udp $(BIN)/$(PYTEST) $(PARALLEL) 2 tests/links
+	tests/links/without-udp $(if $(NEXTEST),$(NEXTEST) -E 'package(=mosec-tests)',$(CARGO) test --package mosec-tests) --test cluster -- $(WITHOUT_UDP)
 
 test-examples: wheel-dev ## test the examples that download no model
 	$(BIN)/$(PYTEST) $(PARALLEL) 2 examples $(MODEL_EXAMPLES:%=--ignore=%)

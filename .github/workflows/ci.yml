@@ -43,7 +43,7 @@ jobs:
       - name: Install the programs that tests use
         run: |
           sudo apt-get update
-          sudo apt-get install --yes --no-install-recommends nginx openssl strace groff-base docker-compose python3-setuptools
+          sudo apt-get install --yes --no-install-recommends nftables nginx openssl strace groff-base docker-compose python3-setuptools
           # Some tests create cgroups and network namespaces, so they run as root, in a clone that root does not own.
           sudo git config --system --add safe.directory '*'
       - name: Start Kubernetes

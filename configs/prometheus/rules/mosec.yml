@@ -231,7 +231,7 @@ groups:
           description: >-
             Nodes to which {{ $labels.job }} on {{ $labels.instance }} cannot connect: {{ $value }}. It sends them no requests.
           action: >-
-            Run `mosectl status` to see the nodes and the cause. Check that the agent is running, that UDP port 7443 is open, and that the
+            Run `mosectl status` to see the nodes and the cause. Check that the agent is running, that port 7443 is open for UDP or TCP, and that the
             advertised address is correct (docs/guides/troubleshoot.md, "A node is unreachable").
       - alert: MosecLinkLosesPackets
         expr: rate(mosec_link_lost_packets_total[5m]) / (rate(mosec_link_sent_packets_total[5m]) > 10) > 0.02

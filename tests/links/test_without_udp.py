@@ -1,0 +1,42 @@
+"""Nodes serve without UDP, and while it comes and goes."""
+
+import pytest
+from kit import HOST, TIMEOUT, Cluster, Load, call
+from links import traffic
+
+pytestmark = traffic.needs_own_network
+
+
+@pytest.fixture
+def cluster():
+    with Cluster() as cluster:
+        cluster.start_gateway(1, "--job-store=jobs.db")
+        cluster.start(agents=2, gateways=0)
+        traffic.deploy_every_kind(cluster, "agent-1", "agent-2")
+        traffic.wait_for_links(cluster, "agent-2", tcp=2)
+        yield cluster
+
+
+def test_no_request_fails_if_udp_begins_and_stops_under_load(cluster):
+    traffic.check_every_kind(cluster)
+    for command in ["status", "--exit-code"], ["node", "list"], ["describe", "node", "agent-2"]:
+        assert "node agent-2 is reached without UDP: links 0 QUIC, 2 TCP" in cluster.mosectl(*command)
+
+    echo = f"{cluster.url}/echo"
+    with Load(lambda: traffic.echoes(echo, 100), lambda: traffic.echoes(echo, 300_000)) as load:
+        with traffic.udp_allowed(HOST):
+            with traffic.open_websocket(cluster) as socket, Load(lambda: call(f"{cluster.url}/call", 1) == 2):
+                traffic.wait_for_links(cluster, "agent-2", quic=2)
+                load.wait_for_responses(20)
+                socket.send("still open")
+                assert socket.recv(TIMEOUT) == "STILL OPEN"
+            assert "\nlinks 2 QUIC, 0 TCP\n" in cluster.mosectl("describe", "node", "agent-2")
+        traffic.wait_for_links(cluster, "agent-2", tcp=2)
+        traffic.wait_for_links(cluster, "agent-1", tcp=1)
+        load.wait_for_responses(5)
+    traffic.check_every_kind(cluster)
+
+
+@pytest.mark.long
+def test_a_request_and_its_result_may_be_larger_than_a_frame(cluster):
+    assert traffic.echoes(f"{cluster.url}/echo", 100 << 20)

@@ -1,0 +1,69 @@
+"""Sends each kind of traffic over the links of a cluster, in the network of `without-udp`."""
+
+import contextlib
+import os
+import random
+import subprocess
+
+import pytest
+from kit import ROOT, TIMEOUT, call, fetch, fetch_text
+from websockets.sync.client import connect
+
+needs_own_network = pytest.mark.skipif("MOSEC_TEST_WITHOUT_UDP" not in os.environ, reason="run `make test-links`")
+
+
+@contextlib.contextmanager
+def udp_allowed(host):
+    subprocess.run(["nft", f"add element inet without_udp open {{ {host} }}"], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["nft", f"delete element inet without_udp open {{ {host} }}"], check=True)
+
+
+def wait_for_links(cluster, name, quic=0, tcp=0):
+    def has_links():
+        found = [(it["name"], it["health"], it["quic_links"], it["tcp_links"]) for it in cluster.status()["nodes"]]
+        return (name, "up", quic, tcp) in found
+
+    cluster.wait_until(has_links, f"{quic} links over QUIC and {tcp} over TCP to {name}")
+
+
+def deploy_every_kind(cluster, near, far):
+    cluster.deploy(ROOT / "tests/links/service/every_kind.py", "--name=kinds", "--", near, far)
+    stage = {"name": "engine", "engine": "python counting_engine.py --socket {socket}", "node_selector": {"node": far}}
+    settings = {
+        "source": ROOT / "tests/services",
+        "timeout": "100s",
+        "routes": [{"path": "/engine", "stages": ["engine"]}],
+    }
+    cluster.deploy({"pipeline": "engine", "stages": [stage], **settings})
+
+
+def open_websocket(cluster):
+    return connect(f"ws{cluster.url.removeprefix('http')}/shout", proxy=None, open_timeout=TIMEOUT, ping_interval=None)
+
+
+def echoes(url, size):
+    body = random.Random(size).randbytes(size)
+    response = fetch(url, body)
+    assert response.status == 200, response.body
+    return response.body == body
+
+
+def check_every_kind(cluster):
+    url = cluster.url
+    # A small frame, a large one, and a payload that needs a tunnel.
+    for size in 100, 1 << 20, 9 << 20:
+        assert echoes(f"{url}/echo", size) and echoes(f"{url}/engine/echo", size)
+    for path in "/count", "/engine/count/20":
+        events = [line for line in fetch_text(url + path, b"20").splitlines() if line.startswith("data")]
+        assert events == [f"data: {number}" for number in range(20)]
+    assert call(f"{url}/call", "ab" * 100_000) == "ab" * 200_000
+    with open_websocket(cluster) as socket:
+        for text in "a", "b" * 100_000:
+            socket.send(text)
+            assert socket.recv(TIMEOUT) == text.upper()
+    result = f"{url}{fetch(f'{url}/echo', b'later', {'prefer': 'respond-async'}).headers['location']}/result"
+    cluster.wait_until(lambda: fetch(result).status != 409, "the end of the job")
+    assert fetch_text(result) == "later"
