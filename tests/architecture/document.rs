@@ -1,9 +1,10 @@
-//! Compares the tables in ARCHITECTURE.md with the files, and the table of the hot path with their marks.
+//! Compares the tables in ARCHITECTURE.md and in the upgrade guide with the code.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use mosec_types::feature::Feature;
 
 use crate::workspace::{root, source_files};
 
@@ -92,4 +93,27 @@ fn the_paths_of_a_request_and_a_deployment_name_files_that_exist() -> anyhow::Re
 /// Returns whether a file begins with the comment that marks the hot path.
 fn has_hot_path_marker(source: &Path) -> std::io::Result<bool> {
     Ok(std::fs::read_to_string(source)?.starts_with("//! Hot path."))
+}
+
+#[test]
+fn the_upgrade_guide_has_the_release_of_each_feature() -> anyhow::Result<()> {
+    let guide = std::fs::read_to_string(root().join("docs/guides/upgrade.md"))?;
+    let section = guide.split("\n## ").find(|it| it.starts_with("New settings"));
+    let lines = section
+        .context("the guide has no section about new settings")?
+        .lines();
+    let rows: Vec<_> = lines.filter_map(|line| line.split_once(" | ")).collect();
+    let mut previous = Vec::new();
+    for name in Feature::names_of_build() {
+        let row = rows.iter().find(|row| row.0.contains(&format!("`{name}`")));
+        let (_, needs) = row.with_context(|| format!("add `{name}` to the new settings in upgrade.md"))?;
+        let numbers = needs.split(['.', ',', ' ']).take(3).map(str::parse);
+        let release = numbers.collect::<Result<Vec<u32>, _>>()?;
+        assert!(
+            release >= previous,
+            "`{name}` needs an older release than the feature before it"
+        );
+        previous = release;
+    }
+    Ok(())
 }

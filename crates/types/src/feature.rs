@@ -10,73 +10,93 @@ use crate::key::ApiKey;
 use crate::spec::PipelineSpec;
 use crate::text::list_some;
 
-/// A setting that a process must know to run a pipeline that uses it. New ones go at the end.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Feature {
+macro_rules! features {
+    ($($(#[$doc:meta])* $feature:ident = $name:literal,)*) => {
+        /// A setting that a process must know to run a pipeline that uses it.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Feature {
+            $($(#[$doc])* $feature,)*
+        }
+
+        impl Feature {
+            const ALL: [Self; [$($name),*].len()] = [$(Self::$feature),*];
+
+            /// Returns the name in messages between processes, which never changes.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$feature => $name,)*
+                }
+            }
+        }
+    };
+}
+
+// New ones go at the end.
+features! {
     /// [`StageSpec::args`](crate::StageSpec::args).
-    Args,
+    Args = "args",
     /// The attribute `max_batch_cost` of a worker class.
-    MaxBatchCost,
+    MaxBatchCost = "max_batch_cost",
     /// The method `split_request` of a worker class.
-    SplitRequest,
+    SplitRequest = "split_request",
     /// Requirements that refer to files of the source, such as `-r requirements.txt`.
-    RequirementFiles,
+    RequirementFiles = "requirements with files",
     /// [`StageSpec::start_timeout`](crate::StageSpec::start_timeout).
-    StartTimeout,
+    StartTimeout = "start_timeout",
     /// [`RolloutSpec::in_place`](crate::RolloutSpec::in_place).
-    InPlace,
+    InPlace = "in_place",
     /// [`StageSpec::secrets`](crate::StageSpec::secrets).
-    Secrets,
+    Secrets = "secrets",
     /// API keys that are limited to some pipelines. No pipeline needs it.
-    KeyScopes,
+    KeyScopes = "limited keys",
     /// Revoked identities and the replacement of the certificate authority. No pipeline needs it.
-    Revocation,
+    Revocation = "revoke",
     /// [`RouteSpec::models`](crate::RouteSpec::models).
-    Models,
+    Models = "models",
     /// [`StageSpec::max_replicas`](crate::StageSpec::max_replicas).
-    MaxReplicas,
+    MaxReplicas = "max_replicas",
     /// [`PipelineSpec::idle_timeout`].
-    IdleTimeout,
+    IdleTimeout = "idle_timeout",
     /// [`PipelineSpec::priority`].
-    Priority,
+    Priority = "priority",
     /// [`StageSpec::model_files`](crate::StageSpec::model_files).
-    ModelFiles,
+    ModelFiles = "model_files",
     /// Kernels, datasets and spaces in `model_files`.
-    RepoTypes,
+    RepoTypes = "model_files with types",
     /// [`EngineSpec::include_usage`](crate::spec::EngineSpec::include_usage).
-    IncludeUsage,
+    IncludeUsage = "include_usage",
     /// [`EngineSpec::sticky_responses`](crate::spec::EngineSpec::sticky_responses).
-    StickyResponses,
+    StickyResponses = "sticky_responses",
     /// `path` in `model_files`.
-    ModelPaths,
+    ModelPaths = "model_files with paths",
     /// `url` in `model_files`.
-    ModelUrls,
+    ModelUrls = "model_files with URLs",
     /// [`StageSpec::calls`](crate::StageSpec::calls).
-    Calls,
+    Calls = "calls",
     /// [`StageSpec::preload`](crate::StageSpec::preload).
-    Preload,
+    Preload = "preload",
     /// [`RouteSpec::jobs`](crate::RouteSpec::jobs).
-    Jobs,
+    Jobs = "jobs",
     /// [`RouteSpec::timeout`](crate::RouteSpec::timeout).
-    RouteTimeout,
+    RouteTimeout = "timeout of a route",
     /// Executable files and empty directories in a `path`. Only the list of its files has them, so `mosectl` requires this.
-    FileAttributes,
+    FileAttributes = "model_files with attributes",
     /// [`ApiKey::jobs_of`]. No pipeline needs it.
-    KeySuccessors,
+    KeySuccessors = "keys with jobs of others",
     /// [`PythonSource::conda`](crate::spec::PythonSource::conda).
-    Conda,
+    Conda = "conda",
     /// [`EngineSpec::sessions`](crate::spec::EngineSpec::sessions).
-    Sessions,
+    Sessions = "sessions",
     /// An engine with the route `/`.
-    RootRoute,
+    RootRoute = "route /",
     /// [`PipelineSpec::has_large_payloads`].
-    LargePayloads,
+    LargePayloads = "max_request_size above 64MiB",
     /// [`StageSpec::is_websocket_worker`](crate::StageSpec::is_websocket_worker).
-    WebSockets,
+    WebSockets = "WebSocketWorker",
     /// [`RouteSpec::protocol`](crate::RouteSpec::protocol).
-    OpenInference,
+    OpenInference = "open_inference",
     /// [`StageSpec::affinity`](crate::StageSpec::affinity).
-    WorkerAffinity,
+    WorkerAffinity = "affinity of workers",
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.
@@ -88,79 +108,6 @@ pub type Features = BTreeSet<Feature>;
 impl Feature {
     /// The last feature of 0.2.0. That release must run pipelines with its features, so they are not listed as required.
     const LAST_UNLISTED: Self = Self::ModelFiles;
-
-    const ALL: [Self; 32] = [
-        Self::Args,
-        Self::MaxBatchCost,
-        Self::SplitRequest,
-        Self::RequirementFiles,
-        Self::StartTimeout,
-        Self::InPlace,
-        Self::Secrets,
-        Self::KeyScopes,
-        Self::Revocation,
-        Self::Models,
-        Self::MaxReplicas,
-        Self::IdleTimeout,
-        Self::Priority,
-        Self::ModelFiles,
-        Self::RepoTypes,
-        Self::IncludeUsage,
-        Self::StickyResponses,
-        Self::ModelPaths,
-        Self::ModelUrls,
-        Self::Calls,
-        Self::Preload,
-        Self::Jobs,
-        Self::RouteTimeout,
-        Self::FileAttributes,
-        Self::KeySuccessors,
-        Self::Conda,
-        Self::Sessions,
-        Self::RootRoute,
-        Self::LargePayloads,
-        Self::WebSockets,
-        Self::OpenInference,
-        Self::WorkerAffinity,
-    ];
-
-    /// Returns the name in messages between processes, which never changes.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Args => "args",
-            Self::MaxBatchCost => "max_batch_cost",
-            Self::SplitRequest => "split_request",
-            Self::RequirementFiles => "requirements with files",
-            Self::StartTimeout => "start_timeout",
-            Self::InPlace => "in_place",
-            Self::Secrets => "secrets",
-            Self::KeyScopes => "limited keys",
-            Self::KeySuccessors => "keys with jobs of others",
-            Self::Revocation => "revoke",
-            Self::Models => "models",
-            Self::MaxReplicas => "max_replicas",
-            Self::IdleTimeout => "idle_timeout",
-            Self::Priority => "priority",
-            Self::ModelFiles => "model_files",
-            Self::IncludeUsage => "include_usage",
-            Self::StickyResponses => "sticky_responses",
-            Self::Sessions => "sessions",
-            Self::RootRoute => "route /",
-            Self::Calls => "calls",
-            Self::Conda => "conda",
-            Self::WebSockets => "WebSocketWorker",
-            Self::Preload => "preload",
-            Self::WorkerAffinity => "affinity of workers",
-            Self::Jobs => "jobs",
-            Self::OpenInference => "open_inference",
-            Self::LargePayloads => "max_request_size above 64MiB",
-            Self::RouteTimeout => "timeout of a route",
-            Self::FileAttributes => "model_files with attributes",
-            Self::RepoTypes => "model_files with types",
-            Self::ModelPaths => "model_files with paths",
-            Self::ModelUrls => "model_files with URLs",
-        }
-    }
 
     /// Returns whether the `mosec` package of workers must know the feature, too.
     pub fn concerns_workers(self) -> bool {
