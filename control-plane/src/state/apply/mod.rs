@@ -17,7 +17,6 @@ use mosec_types::topology::{Deployment, Node, NodeHealth};
 use self::revisions::Start;
 use super::command::{Command, Dedup, Proposal};
 use super::limits::MAX_CLIENTS;
-use super::model::revision_log::{Outcome, RevisionRecord};
 use super::model::{LastWrite, Model, Rollout};
 use super::reply::{Peer, Refusal, Reply};
 
@@ -69,7 +68,8 @@ fn apply_command(model: &mut Model, version: u64, command: Command) -> Reply {
         .map(|(origin, action)| (origin.clone(), action));
     let is_fleet_join = matches!(&command, Command::UseToken { usage, .. }
         if model.tokens.get(&usage.id).is_some_and(|token| token.new.is_unlimited()));
-    let reply = execute(model, version, command);
+    let effect = execute(model, version, command);
+    let reply = conclude(model, version, effect);
     secrets::remove_unused_values(model);
     if let Some((origin, action)) = audit_entry {
         if is_fleet_join {
@@ -80,8 +80,42 @@ fn apply_command(model: &mut Model, version: u64, command: Command) -> Reply {
     reply
 }
 
-fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
-    let effect = match command {
+/// Gives the state its new version if the effect needs one, and returns the reply.
+fn conclude(model: &mut Model, version: u64, effect: Result<Effect, Refusal>) -> Reply {
+    match effect {
+        Ok(Effect::Changed) => {
+            model.version = version;
+            Reply::Done { version }
+        }
+        Ok(Effect::Deployed) => {
+            model.version = version;
+            Reply::Deployed {
+                revision: Revision(version),
+            }
+        }
+        Ok(Effect::Joined(peer)) => Reply::Joined { peer },
+        // These effects do not create a new version.
+        Ok(Effect::AlreadyDone | Effect::ChangedOutsideTopology) => Reply::Done {
+            version: model.version,
+        },
+        Ok(Effect::ConditionFailed) => Reply::Unchanged,
+        Err(refusal) => Reply::Refused(refusal),
+    }
+}
+
+/// Passes each command to the module of its subject.
+fn execute(model: &mut Model, version: u64, command: Command) -> Result<Effect, Refusal> {
+    let start = |origin, healthy_deadline_ms, is_limited| Start {
+        revision: Revision(version),
+        origin,
+        healthy_deadline_ms,
+        is_limited,
+        rollback_of: None,
+        skip_canary: false,
+        keeps_scale: false,
+        in_place: false,
+    };
+    match command {
         Command::RegisterNode {
             id,
             incarnation,
@@ -90,17 +124,14 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
             capacity,
             build,
         } => {
-            let known = model.nodes.get(&id);
-            let has_left =
-                |known: &Node| known.incarnation != incarnation && model.leaving_nodes.contains(&known.id);
+            let draining = nodes::keeps_draining(model, &id, incarnation);
             let node = Node {
                 id,
                 incarnation,
                 address,
                 health: NodeHealth::Up,
                 labels,
-                // Settings of operators survive a restart of the node.
-                draining: known.is_some_and(|known| known.draining && !has_left(known)),
+                draining,
                 capacity,
                 build,
             };
@@ -116,24 +147,7 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
             healthy_deadline_ms,
             origin,
             is_limited,
-        } => revisions::deploy(
-            model,
-            RevisionRecord {
-                revision: Revision(version),
-                spec,
-                origin,
-                rollback_of: None,
-                stage_nodes: Arc::default(),
-                outcome: Outcome::Starting,
-            },
-            Start {
-                healthy_deadline_ms,
-                is_limited,
-                skip_canary: false,
-                keeps_scale: false,
-                in_place: false,
-            },
-        ),
+        } => revisions::deploy(model, spec, start(origin, healthy_deadline_ms, is_limited)),
         Command::Rollback {
             pipeline,
             to,
@@ -141,48 +155,31 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
             origin,
             skip_canary,
             is_limited,
-        } => revisions::rollback_target(model, &pipeline, to).and_then(|target| {
-            let record = RevisionRecord {
-                revision: Revision(version),
-                spec: target.spec,
-                origin,
-                rollback_of: Some(target.revision),
-                stage_nodes: Arc::default(),
-                outcome: Outcome::Starting,
-            };
+        } => {
+            let target = revisions::rollback_target(model, &pipeline, to)?;
             let start = Start {
-                healthy_deadline_ms,
-                is_limited,
+                rollback_of: Some(target.revision),
                 skip_canary,
                 keeps_scale: true,
-                in_place: false,
+                ..start(origin, healthy_deadline_ms, is_limited)
             };
-            revisions::deploy(model, record, start)
-        }),
+            revisions::deploy(model, target.spec, start)
+        }
         Command::Restart {
             pipeline,
             healthy_deadline_ms,
             origin,
             is_limited,
             in_place,
-        } => revisions::restart_target(model, &pipeline).and_then(|spec| {
-            let record = RevisionRecord {
-                revision: Revision(version),
-                spec,
-                origin,
-                rollback_of: None,
-                stage_nodes: Arc::default(),
-                outcome: Outcome::Starting,
-            };
+        } => {
+            let spec = revisions::restart_target(model, &pipeline)?;
             let start = Start {
-                healthy_deadline_ms,
-                is_limited,
-                skip_canary: false,
                 keeps_scale: true,
                 in_place,
+                ..start(origin, healthy_deadline_ms, is_limited)
             };
-            revisions::deploy(model, record, start)
-        }),
+            revisions::deploy(model, spec, start)
+        }
         Command::SetPlacement {
             revision,
             places,
@@ -301,15 +298,10 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
             healthy_deadline_ms,
             origin,
         } => {
-            let placements = places.to_placements();
             let deployment = Deployment {
-                revision,
-                spec,
-                phase,
                 replicas,
                 weight,
-                placements,
-                activity: Default::default(),
+                ..Deployment::new(revision, spec, phase, places.to_placements())
             };
             let rollout = Rollout {
                 scale,
@@ -322,25 +314,6 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
             last_version,
             ..
         } => adopt::accept_history(model, version, replaces, last_version),
-    };
-    match effect {
-        Ok(Effect::Changed) => {
-            model.version = version;
-            Reply::Done { version }
-        }
-        Ok(Effect::Deployed) => {
-            model.version = version;
-            Reply::Deployed {
-                revision: Revision(version),
-            }
-        }
-        Ok(Effect::Joined(peer)) => Reply::Joined { peer },
-        // These effects do not create a new version.
-        Ok(Effect::AlreadyDone | Effect::ChangedOutsideTopology) => Reply::Done {
-            version: model.version,
-        },
-        Ok(Effect::ConditionFailed) => Reply::Unchanged,
-        Err(refusal) => Reply::Refused(refusal),
     }
 }
 

@@ -27,6 +27,12 @@ pub(super) fn register(model: &mut Model, node: Node) -> Result<Effect, Refusal>
     Ok(Effect::Changed)
 }
 
+/// Returns whether a node that registers is drained. Settings of operators survive a restart of the node.
+pub(super) fn keeps_draining(model: &Model, id: &NodeId, incarnation: Incarnation) -> bool {
+    let has_left = |known: &Node| known.incarnation != incarnation && model.leaving_nodes.contains(id);
+    model.nodes.get(id).is_some_and(|it| it.draining && !has_left(it))
+}
+
 pub(super) fn mark(
     model: &mut Model,
     id: &NodeId,

@@ -10,6 +10,7 @@ use super::Effect;
 use super::history::{record_phase, remove_old_revisions};
 use super::rollouts;
 use super::secrets::check_secrets;
+use crate::state::Origin;
 use crate::state::command::PlacementsByNode;
 use crate::state::format::{SECOND, THIRD};
 use crate::state::model::revision_log::{Outcome, RevisionRecord};
@@ -67,26 +68,26 @@ pub(crate) fn restart_target(model: &Model, pipeline: &PipelineName) -> Result<A
 
 /// How the rollout of a new revision starts.
 pub(super) struct Start {
+    pub(super) revision: Revision,
+    pub(super) origin: Origin,
     pub(super) healthy_deadline_ms: u64,
     /// Whether the user is a limited deployer.
     pub(super) is_limited: bool,
+    pub(super) rollback_of: Option<Revision>,
     pub(super) skip_canary: bool,
     /// Whether the stages keep the numbers of replicas that `scale` has set.
     pub(super) keeps_scale: bool,
     pub(super) in_place: bool,
 }
 
-pub(super) fn deploy(model: &mut Model, record: RevisionRecord, start: Start) -> Result<Effect, Refusal> {
+pub(super) fn deploy(model: &mut Model, spec: Arc<PipelineSpec>, start: Start) -> Result<Effect, Refusal> {
     let Start {
-        healthy_deadline_ms,
-        is_limited,
+        revision,
         skip_canary,
-        keeps_scale,
-        in_place,
+        ..
     } = start;
-    let (revision, spec) = (record.revision, record.spec.clone());
     check_routes(model, &spec)?;
-    check_secrets(model, &spec, is_limited)?;
+    check_secrets(model, &spec, start.is_limited)?;
     for older in model.revisions_of(&spec.name) {
         if model.rollouts[&older].deployment.phase.is_rollout() {
             supersede(model, older, revision);
@@ -97,13 +98,21 @@ pub(super) fn deploy(model: &mut Model, record: RevisionRecord, start: Start) ->
         model.record_stage_nodes(serving.deployment.revision);
     }
     let scale = match model.serving(&spec.name) {
-        Some(serving) if keeps_scale => rollouts::scale_for(serving, &spec),
+        Some(serving) if start.keeps_scale => rollouts::scale_for(serving, &spec),
         _ => BTreeMap::new(),
     };
     let serving = model.serving(&spec.name);
     let is_update = serving.is_some();
     let inherited = serving.map(|serving| (serving.auto_for(&spec), serving.warm_nodes_for(&spec)));
     let (auto, warm_nodes) = inherited.unwrap_or_default();
+    let record = RevisionRecord {
+        revision,
+        spec: spec.clone(),
+        origin: start.origin,
+        rollback_of: start.rollback_of,
+        stage_nodes: Arc::default(),
+        outcome: Outcome::Starting,
+    };
     let log = model.revision_logs.entry(spec.name.clone()).or_default();
     if model.format >= THIRD {
         log.add_revision_keeping_versions(record);
@@ -118,8 +127,8 @@ pub(super) fn deploy(model: &mut Model, record: RevisionRecord, start: Start) ->
         auto,
         warm_nodes,
         skip_canary,
-        in_place,
-        ..Rollout::new(deployment, healthy_deadline_ms)
+        in_place: start.in_place,
+        ..Rollout::new(deployment, start.healthy_deadline_ms)
     };
     rollout.promoted = skip_canary || !is_update || rollout.deployment.spec.rollout.canary.is_none();
     rollout.deployment.replicas = if is_update {

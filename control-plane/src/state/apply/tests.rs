@@ -14,7 +14,7 @@ use crate::fixtures::{
 };
 
 use crate::state::limits::{MAX_FAILED, MAX_NODES, MAX_RETIRING};
-use crate::state::model::revision_log::MAX_RECORDS;
+use crate::state::model::revision_log::{MAX_RECORDS, Outcome, RevisionRecord};
 use crate::state::{Format, Rollout, Step};
 
 /// Applies `command` as entry 50, and compares the reply and the whole state, except the audit trail.
