@@ -279,46 +279,7 @@ impl PipelineSpec {
         }
         self.validate_websockets(problems);
         for (index, route) in self.routes.iter().enumerate() {
-            route.validate(&format!("routes[{index}]"), self.stages.len(), problems);
-            let has_engine =
-                |&stage: &StageIndex| self.stage(stage).is_some_and(|stage| stage.engine.is_some());
-            problems.check(
-                route.stages.len() <= 1 || !route.stages.iter().any(has_engine),
-                &format!("routes[{index}].stages"),
-                || "expected an engine as the only stage of its route, found other stages".into(),
-            );
-            let earlier_stages = route.stages.iter().rev().skip(1);
-            for stage in earlier_stages.filter_map(|&stage| self.stage(stage)) {
-                problems.check(
-                    stage.max_concurrency.is_none() || stage.engine.is_some(),
-                    &format!("routes[{index}].stages"),
-                    || {
-                        format!(
-                            "expected {:?} as the last stage, because it {}",
-                            stage.name,
-                            match stage.calls.is_empty() {
-                                true => "yields, runs in steps or has `max_concurrency`",
-                                false => "has `calls`: let it call the later stages, too",
-                            }
-                        )
-                    },
-                );
-            }
-            problems.check(
-                route.path != "/" || route.stages.iter().any(has_engine),
-                &format!("routes[{index}].path"),
-                || "'/' is reserved, try another one: only an engine can have it".into(),
-            );
-            problems.check(
-                route.strip.is_empty() || route.stages.is_empty() || route.stages.iter().any(has_engine),
-                &format!("routes[{index}].strip"),
-                || "only applies to routes with an engine: remove it".into(),
-            );
-            problems.check(
-                route.methods.is_empty() || !route.stages.iter().any(has_engine),
-                &format!("routes[{index}].methods"),
-                || "does not apply to an engine, which gets all methods: remove it".into(),
-            );
+            self.validate_route(&format!("routes[{index}]"), route, problems);
         }
         self.validate_calls(problems);
         self.validate_jobs(problems);
@@ -326,6 +287,47 @@ impl PipelineSpec {
         self.validate_shared_paths(problems);
         self.validate_public_models(problems);
         self.validate_include_usage(problems);
+    }
+
+    fn validate_route(&self, at: &str, route: &RouteSpec, problems: &mut Problems) {
+        route.validate(at, self.stages.len(), problems);
+        let mut stages = route.stages.iter().filter_map(|&stage| self.stage(stage));
+        let has_engine = stages.any(|stage| stage.engine.is_some());
+        problems.check(
+            route.stages.len() <= 1 || !has_engine,
+            &format!("{at}.stages"),
+            || "expected an engine as the only stage of its route, found other stages".into(),
+        );
+        let earlier_stages = route.stages.iter().rev().skip(1);
+        for stage in earlier_stages.filter_map(|&stage| self.stage(stage)) {
+            problems.check(
+                stage.max_concurrency.is_none() || stage.engine.is_some(),
+                &format!("{at}.stages"),
+                || {
+                    format!(
+                        "expected {:?} as the last stage, because it {}",
+                        stage.name,
+                        match stage.calls.is_empty() {
+                            true => "yields, runs in steps or has `max_concurrency`",
+                            false => "has `calls`: let it call the later stages, too",
+                        }
+                    )
+                },
+            );
+        }
+        problems.check(route.path != "/" || has_engine, &format!("{at}.path"), || {
+            "'/' is reserved, try another one: only an engine can have it".into()
+        });
+        problems.check(
+            route.strip.is_empty() || route.stages.is_empty() || has_engine,
+            &format!("{at}.strip"),
+            || "only applies to routes with an engine: remove it".into(),
+        );
+        problems.check(
+            route.methods.is_empty() || !has_engine,
+            &format!("{at}.methods"),
+            || "does not apply to an engine, which gets all methods: remove it".into(),
+        );
     }
 
     fn validate_affinity(&self, index: usize, stage: &StageSpec, problems: &mut Problems) {

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use hyper::HeaderMap;
 use hyper::header::UPGRADE;
 use mosec_dispatch::{Tunnel, affinity};
@@ -50,7 +51,7 @@ impl Tunnels {
         if route.own_timeout().is_none() {
             request.arrived = Instant::now();
         }
-        let error: RequestError = loop {
+        let mut error: RequestError = loop {
             let deadline = request.deadline(route);
             if let Some(session) = request.session.as_mut().filter(|_| self.receiver.is_none()) {
                 let nodes = &router.session_nodes;
@@ -75,15 +76,9 @@ impl Tunnels {
                     _ => return Err(ErrorCode::Draining.into()),
                 },
             };
-            let begin_wait = || {
-                Some(
-                    router
-                        .dispatchers
-                        .dispatcher(route.first_stage)?
-                        .begin_pinned_wait(),
-                )
-            };
-            let _pinned_wait = request.is_pinned.then(begin_wait);
+            let stage = route.first_stage;
+            let dispatcher = || router.dispatchers.dispatcher(stage);
+            let _pinned_wait = request.is_pinned.then(|| Some(dispatcher()?.begin_pinned_wait()));
             let may_move = !request.is_pinned
                 && headers.contains_key(UPGRADE)
                 && route.nodes.windows(2).any(|pair| pair[0].1 != pair[1].1);
@@ -98,8 +93,7 @@ impl Tunnels {
                 Ok(Some(Err(outcome))) => outcome,
                 Ok(None) => break ErrorCode::Internal.into(),
                 Err(_) if until < deadline => {
-                    let dispatcher = router.dispatchers.dispatcher(route.first_stage);
-                    if dispatcher.is_some_and(|it| it.free_credits() > 0) {
+                    if dispatcher().is_some_and(|it| it.free_credits() > 0) {
                         request.affinity = Some(affinity::key_of(format!("{until:?}").as_bytes()));
                         (request.was_queued, self.receiver) = (true, None);
                     }
@@ -119,36 +113,34 @@ impl Tunnels {
                     request.migrate(router, route, headers, returned)?;
                     self.receiver = None;
                 }
-                // The response had started, but its head was incomplete or invalid.
-                (None, ErrorCode::Ok) => break ErrorCode::ReplicaLost.into(),
-                // An engine that closes connections has not always crashed. Only a more specific text is kept.
-                (None, code @ ErrorCode::WorkerCrashed) if is_engine => {
-                    let text = Some(outcome.payload.to_bytes()).filter(|text| text != code.text());
-                    break RequestError {
-                        text,
-                        ..ErrorCode::ReplicaLost.into()
-                    };
-                }
                 // An earlier stage has responded. The caller counts the response by its status.
                 (None, code @ ErrorCode::Response) => {
                     return Err(RequestError::with_text(code, outcome.payload.to_bytes()));
                 }
-                (None, code) => break RequestError::with_text(code, outcome.payload.to_bytes()),
+                (None, code) => break to_error(code, outcome.payload.to_bytes(), is_engine),
             }
         };
-        let error = if error.code == ErrorCode::DeadlineExceeded {
-            expiry::to_error(
-                router,
-                route,
-                request.id,
-                route.first_stage.stage == route.last_stage,
-            )
-        } else {
-            error
-        };
+        if error.code == ErrorCode::DeadlineExceeded {
+            let is_unsent = route.first_stage.stage == route.last_stage;
+            error = expiry::to_error(router, route, request.id, is_unsent);
+        }
         // This cancels the request.
         self.receiver = None;
         route.record_result(error.code, request.arrived.elapsed());
         Err(error)
+    }
+}
+
+/// Returns the error for a request that its stage has ended without a usable response.
+fn to_error(code: ErrorCode, text: Bytes, is_engine: bool) -> RequestError {
+    match code {
+        // The response had started, but its head was incomplete or invalid.
+        ErrorCode::Ok => ErrorCode::ReplicaLost.into(),
+        // An engine that closes connections has not always crashed. Only a more specific text is kept.
+        ErrorCode::WorkerCrashed if is_engine => RequestError {
+            text: Some(text).filter(|text| text != code.text()),
+            ..ErrorCode::ReplicaLost.into()
+        },
+        _ => RequestError::with_text(code, text),
     }
 }
