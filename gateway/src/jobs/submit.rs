@@ -100,7 +100,7 @@ async fn store(
     };
     let request = Message {
         head: message::encode_request(origin.peer, target(head), &stored_headers(shared, route, head)),
-        body: body.to_bytes(),
+        body: body.in_memory().unwrap_or_default(),
     };
     let mut job = NewJob {
         request,

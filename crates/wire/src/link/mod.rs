@@ -108,13 +108,19 @@ impl Payload {
         self.len() == 0
     }
 
-    /// Returns the bytes. Copies them if they are in shared memory. A file has none in memory.
-    pub fn to_bytes(&self) -> Bytes {
+    /// Returns the bytes, unless they are in a file. Copies them if they are in shared memory.
+    pub fn in_memory(&self) -> Option<Bytes> {
         match self {
-            Self::Bytes(bytes) => bytes.clone(),
-            Self::Slice(slice) => slice.to_bytes(),
-            Self::File(_) => Bytes::new(),
+            Self::Bytes(bytes) => Some(bytes.clone()),
+            Self::Slice(slice) => Some(slice.to_bytes()),
+            Self::File(_) => None,
         }
+    }
+
+    /// Same as [`Self::in_memory`], for a payload that cannot be a file.
+    pub fn to_bytes(&self) -> Bytes {
+        debug_assert!(!matches!(self, Self::File(_)), "a file must be read in pieces");
+        self.in_memory().unwrap_or_default()
     }
 }
 

@@ -67,8 +67,10 @@ pub(super) async fn prepare(
         let payload = payload.inspect_err(|&code| route.metrics.count_rejection(code))?;
         (RequestBody::default(), payload)
     };
-    if route.last_stage != route.first_stage.stage {
-        head::copy_stream_field(&payload.to_bytes(), &mut request.head.headers);
+    if route.last_stage != route.first_stage.stage
+        && let Some(bytes) = payload.in_memory()
+    {
+        head::copy_stream_field(&bytes, &mut request.head.headers);
     }
     let own_timeout = route.own_timeout().filter(|_| request.origin.job.is_none());
     let (headers, activity) = (
