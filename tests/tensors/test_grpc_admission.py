@@ -146,6 +146,19 @@ def test_a_canary_gets_its_share_and_its_header(own, stub):
     assert Counter(facts(stub, "split")["revision"] for _ in range(100)) == {"old": 75, "new": 25}
 
 
+def test_a_model_and_a_route_of_another_pipeline_cannot_hide_each_other(own, stub):
+    def deploy_plain(model):
+        stage = {"name": "plain", "worker": "admission:Plain"}
+        deploy(own, "plain", stages=[stage], routes=[{"path": f"/v2/models/{model}/infer"}])
+
+    with pytest.raises(AssertionError, match="already used by pipeline open"):
+        deploy_plain("open")
+    deploy_plain("later")
+    with pytest.raises(AssertionError, match="already used by pipeline plain"):
+        deploy(own, "later")
+    assert facts(stub, "open") and fetch(f"{own.url}/v2/models/later/infer", b"7").body == b"7"
+
+
 def test_metrics_traces_and_the_access_log_have_each_call(own, stub):
     trace = "ab" * 16
     parent = [("traceparent", f"00-{trace}-{'cd' * 8}-01")]

@@ -4,13 +4,13 @@ use hyper::http::request::Parts;
 use hyper::{Method, StatusCode};
 use mosec_types::ErrorCode;
 use mosec_types::spec::contains_path;
+use mosec_types::spec::protocol::{Call, Target};
 use serde_json::json;
 
 use super::health::can_serve;
 use crate::access_log;
 use crate::http::errors::{self, ErrorFormat};
 use crate::http::response::{self, HttpResponse};
-use crate::routing::tensors::{Call, Target};
 use crate::routing::weighted::PathRoutes;
 use crate::shared::Shared;
 

@@ -6,6 +6,7 @@ use hyper::Method;
 use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
 use mosec_types::ErrorCode;
+use mosec_types::spec::protocol::{Call, Target};
 
 use crate::access_log;
 use crate::http::compression::ContentCoding;
@@ -13,7 +14,6 @@ use crate::http::errors::{self, ErrorFormat};
 use crate::http::hint;
 use crate::http::response::HttpResponse;
 use crate::routing::route::{MODEL_CONFIG, Route};
-use crate::routing::tensors::{Call, Target};
 use crate::shared::Shared;
 
 /// Maximum size of a worker's error. It may quote the request.

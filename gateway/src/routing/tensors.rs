@@ -1,44 +1,11 @@
-//! The paths of the Open Inference Protocol, and the routes that use it.
+//! The routes that use the Open Inference Protocol.
 
 use std::collections::HashMap;
 
 use mosec_types::spec::TENSOR_MODELS_PATH;
+use mosec_types::spec::protocol::Target;
 
 use super::weighted::{PathRoutes, WeightedRoute};
-
-/// The kind of a request to a model.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Call {
-    Metadata,
-    Config,
-    Infer,
-    Ready,
-}
-
-/// The parts of `/v2/models/NAME[/versions/VERSION][/CALL]`.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Target<'a> {
-    pub(crate) name: &'a str,
-    /// Empty if the client accepts any version.
-    pub(crate) version: &'a str,
-    pub(crate) call: Call,
-}
-
-impl<'a> Target<'a> {
-    pub(crate) fn parse(path: &'a str) -> Option<Self> {
-        let split = |text: &'a str| text.split_at(text.find('/').unwrap_or(text.len()));
-        let (name, rest) = split(path.strip_prefix(TENSOR_MODELS_PATH)?);
-        let (version, rest) = rest.strip_prefix("/versions/").map_or(("", rest), split);
-        let call = match rest {
-            "" => Call::Metadata,
-            "/config" => Call::Config,
-            "/infer" => Call::Infer,
-            "/ready" => Call::Ready,
-            _ => return None,
-        };
-        Some(Self { name, version, call })
-    }
-}
 
 /// The routes with the protocol, in all revisions.
 #[derive(Default)]
@@ -82,33 +49,6 @@ impl TensorRoutes {
             (None, _) => Err(format!(
                 "unknown model '{name:.256}': use the NAME of a route /v2/models/NAME with the protocol open_inference"
             )),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_path_has_a_model_a_version_and_a_call() {
-        for (end, expected) in [
-            ("a", Some(("a", "", Call::Metadata))),
-            ("infer", Some(("infer", "", Call::Metadata))),
-            ("a/infer", Some(("a", "", Call::Infer))),
-            ("a/versions/1", Some(("a", "1", Call::Metadata))),
-            ("a/versions/2/ready", Some(("a", "2", Call::Ready))),
-            ("versions/config", Some(("versions", "", Call::Config))),
-            ("a/", None),
-            ("a/stats", None),
-            ("a/infer/x", None),
-        ] {
-            let path = format!("/v2/models/{end}");
-            assert_eq!(
-                Target::parse(&path).map(|it| (it.name, it.version, it.call)),
-                expected,
-                "{path}"
-            );
         }
     }
 }

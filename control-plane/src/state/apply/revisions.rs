@@ -163,12 +163,8 @@ pub(crate) fn check_routes(model: &Model, spec: &PipelineSpec) -> Result<(), Ref
     let models = spec.models();
     let others = model.rollouts.values().map(|rollout| &rollout.deployment);
     for other in others.filter(|other| other.phase.needs_replicas() && other.spec.name != spec.name) {
-        if let Some(route) = other
-            .spec
-            .routes
-            .iter()
-            .find(|taken| spec.routes.iter().any(|r| r.conflicts_with(taken)))
-        {
+        let find_conflict = |taken| spec.routes.iter().find(|own| own.conflicts_with(taken));
+        if let Some(route) = other.spec.routes.iter().find_map(find_conflict) {
             return Err(Refusal::RouteTaken {
                 path: route.path.clone(),
                 pipeline: other.spec.name.clone(),

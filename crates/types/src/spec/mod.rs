@@ -9,7 +9,7 @@ pub(crate) mod millis;
 mod model_files;
 mod models;
 mod optional_millis;
-mod protocol;
+pub mod protocol;
 pub mod requirements;
 mod resources;
 pub mod rollout;

@@ -94,9 +94,11 @@ impl PipelineSpec {
 }
 
 impl RouteSpec {
-    /// Returns whether both routes have the same path, and one of them needs it for itself.
+    /// Returns whether both routes have a path in common, and one of them needs it for itself.
     pub fn conflicts_with(&self, other: &Self) -> bool {
-        self.path == other.path && (self.models.is_empty() || other.models.is_empty())
+        (self.path == other.path && (self.models.is_empty() || other.models.is_empty()))
+            || self.has_call(&other.path)
+            || other.has_call(&self.path)
     }
 
     pub(super) fn validate_models(&self, at: &str, problems: &mut Problems) {

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{PipelineSpec, Problems};
+use super::{PipelineSpec, Problems, RouteSpec};
 use crate::units::parse_choice;
 
 /// Precedes the name of a model in the path of its route.
@@ -22,6 +22,48 @@ impl FromStr for Protocol {
 
     fn from_str(text: &str) -> Result<Self, String> {
         parse_choice(text, &[("open_inference", Self::OpenInference)])
+    }
+}
+
+/// The kind of a request to a model.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Call {
+    Metadata,
+    Config,
+    Infer,
+    Ready,
+}
+
+/// The parts of `/v2/models/NAME[/versions/VERSION][/CALL]`.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Target<'a> {
+    pub name: &'a str,
+    /// Empty if the client accepts any version.
+    pub version: &'a str,
+    pub call: Call,
+}
+
+impl<'a> Target<'a> {
+    pub fn parse(path: &'a str) -> Option<Self> {
+        let split = |text: &'a str| text.split_at(text.find('/').unwrap_or(text.len()));
+        let (name, rest) = split(path.strip_prefix(TENSOR_MODELS_PATH)?);
+        let (version, rest) = rest.strip_prefix("/versions/").map_or(("", rest), split);
+        let call = match rest {
+            "" => Call::Metadata,
+            "/config" => Call::Config,
+            "/infer" => Call::Infer,
+            "/ready" => Call::Ready,
+            _ => return None,
+        };
+        Some(Self { name, version, call })
+    }
+}
+
+impl RouteSpec {
+    /// Returns whether the protocol of this route answers requests for `path`.
+    pub(super) fn has_call(&self, path: &str) -> bool {
+        let name = self.protocol.and(self.path.strip_prefix(TENSOR_MODELS_PATH));
+        Target::parse(path).is_some_and(|it| Some(it.name) == name && matches!(it.version, "" | "1"))
     }
 }
 
@@ -47,6 +89,11 @@ impl PipelineSpec {
                 "needs the path /v2/models/NAME, with letters, digits, '-', '_' and '.' in the name, found {path:?}"
             );
             check(is_name && !matches!(name, "" | "." | ".."), "path", &problem);
+            let mut paths = self.routes.iter().map(|other| &other.path);
+            if let Some(other) = paths.find(|&other| other != path && route.has_call(other)) {
+                let problem = format!("needs {other:?}, which another route uses: change one of the paths");
+                check(false, "path", &problem);
+            }
             check(
                 count <= 1,
                 "stages",
@@ -81,6 +128,28 @@ mod tests {
     use crate::feature::Feature;
     use crate::spec::PythonSource;
     use crate::{StageIndex, StageSpec};
+
+    #[test]
+    fn a_path_has_a_model_a_version_and_a_call() {
+        for (end, expected) in [
+            ("a", Some(("a", "", Call::Metadata))),
+            ("infer", Some(("infer", "", Call::Metadata))),
+            ("a/infer", Some(("a", "", Call::Infer))),
+            ("a/versions/1", Some(("a", "1", Call::Metadata))),
+            ("a/versions/2/ready", Some(("a", "2", Call::Ready))),
+            ("versions/config", Some(("versions", "", Call::Config))),
+            ("a/", None),
+            ("a/stats", None),
+            ("a/infer/x", None),
+        ] {
+            let path = format!("/v2/models/{end}");
+            assert_eq!(
+                Target::parse(&path).map(|it| (it.name, it.version, it.call)),
+                expected,
+                "{path}"
+            );
+        }
+    }
 
     #[test]
     fn a_route_with_the_protocol_has_a_name_and_one_worker() {
@@ -121,5 +190,27 @@ mod tests {
             it.routes[0].stages.push(StageIndex(1));
         };
         assert_eq!(key(&add_stage), "routes[0].stages");
+        for (end, hides) in [
+            ("/infer", true),
+            ("/config", true),
+            ("/versions/1", true),
+            ("/versions/1/ready", true),
+            ("/versions/2/infer", false),
+            ("/generate", false),
+            ("0/infer", false),
+        ] {
+            let (mut spec, model) = (valid.clone(), &valid.routes[0]);
+            let mut own = model.clone();
+            (own.path, own.protocol) = (format!("{}{end}", model.path), None);
+            assert_eq!(
+                [own.conflicts_with(model), model.conflicts_with(&own)],
+                [hides; 2],
+                "{end}"
+            );
+            spec.routes.push(own);
+            assert_eq!(spec.validate().is_err(), hides, "{end}");
+            spec.routes[0].protocol = None;
+            assert_eq!(spec.validate(), Ok(()), "{end}");
+        }
     }
 }

@@ -8,6 +8,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use hyper::header::{HeaderName, HeaderValue};
+use mosec_types::spec::protocol::Call;
 use mosec_types::spec::{MODELS_PATH, contains_path};
 use mosec_types::topology::{Deployment, Phase};
 use mosec_types::{PipelineSpec, StageKey, Topology};
@@ -15,7 +16,7 @@ use percent_encoding::percent_decode_str;
 
 use super::models::{Candidates, ModelTable, engine_gets};
 use super::route::{Route, routes_of};
-use super::tensors::{Call, TensorRoutes};
+use super::tensors::TensorRoutes;
 use super::weighted::{PathRoutes, WeightedRoute};
 use crate::metrics::revision::{Families, MetricsByRevision, OwnedMetrics};
 
