@@ -146,6 +146,45 @@ def test_a_canary_gets_its_share_and_its_header(own, stub):
     assert Counter(facts(stub, "split")["revision"] for _ in range(100)) == {"old": 75, "new": 25}
 
 
+def phases(cluster, pipeline):
+    return {it["phase"]: it for it in cluster.json("describe", pipeline)["revisions"]}
+
+
+def call_together(stub, request, **options):
+    for call in [stub.ModelInfer.future(request, timeout=0.5, **options) for _ in range(20)]:
+        call.exception()
+
+
+def test_a_canary_is_reverted_if_only_it_misses_deadlines(own, stub, tmp_path):
+    deploy(own, "late")
+    thresholds = {"max_error_rate": "20%", "min_requests": 20}
+    deploy(own, "late", "new", rollout={"canary": {"weight": "50%"}, "min_healthy_time": 0, "thresholds": thresholds})
+    wait_until(lambda: facts(stub, "late")["revision"] == "new", "the canary serves")
+    for _ in range(3):
+        call_together(stub, message("late", hold=str(tmp_path)))
+    wait_until(lambda: facts(stub, "late")["revision"] == "new", "the canary serves again")
+    wait_until(lambda: phases(own, "late")["canary"]["traffic"]["requests"] >= 2, "the leader has the counts")
+
+    def is_reverted():
+        call_together(stub, message("late", **{"hold": str(tmp_path), "except": "old"}))
+        return "missed their deadline" in own.mosectl("history", "late")
+
+    wait_until(is_reverted, "the canary fails")
+
+
+def test_a_call_that_outlasts_max_p99_is_slow_without_a_response(own, stub, tmp_path):
+    deploy(own, "slow")
+    canary = {"weight": "0%", "header": {"name": "x-canary", "value": "1"}}
+    thresholds = {"max_p99": "100ms", "min_requests": 10}
+    deploy(own, "slow", "new", rollout={"canary": canary, "min_healthy_time": 0, "thresholds": thresholds})
+
+    def is_reverted():
+        call_together(stub, message("slow", hold=str(tmp_path)), metadata=[("x-canary", "1")])
+        return "took longer than 100ms" in own.mosectl("history", "slow")
+
+    wait_until(is_reverted, "the canary fails")
+
+
 def test_a_model_and_a_route_of_another_pipeline_cannot_hide_each_other(own, stub):
     def deploy_plain(model):
         stage = {"name": "plain", "worker": "admission:Plain"}

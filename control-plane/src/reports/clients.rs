@@ -46,7 +46,7 @@ mod tests {
                 Counts {
                     requests: 2 * errors,
                     errors,
-                    slow: 0,
+                    ..Default::default()
                 },
             )])
         };

@@ -65,6 +65,7 @@ impl Traffic {
             requests: all.requests.saturating_sub(before.requests),
             errors: all.errors.saturating_sub(before.errors),
             slow: all.slow.saturating_sub(before.slow),
+            abandoned: all.abandoned.saturating_sub(before.abandoned),
         })
     }
 

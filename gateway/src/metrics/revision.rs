@@ -276,7 +276,7 @@ impl RevisionMetrics {
         Counts {
             requests: self.responses_to_clients() + errors,
             errors,
-            slow: 0,
+            ..Default::default()
         }
     }
 

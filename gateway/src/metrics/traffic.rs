@@ -12,6 +12,7 @@ pub(crate) struct Traffic {
     requests: AtomicU64,
     errors: AtomicU64,
     slow: AtomicU64,
+    abandoned: AtomicU64,
     /// The `errors` without those of jobs.
     pub(super) errors_of_clients: AtomicU64,
     /// The requests to other gateways, without jobs.
@@ -40,11 +41,26 @@ impl Traffic {
         }
     }
 
+    /// Counts a call with a deadline whose client has given up after `waited`.
+    #[cold]
+    pub(crate) fn record_abandoned(&self, pipeline: &PipelineSpec, waited: Duration) {
+        self.abandoned.fetch_add(1, Ordering::Relaxed);
+        if pipeline
+            .rollout
+            .thresholds
+            .max_p99
+            .is_some_and(|max| waited > max)
+        {
+            self.record(pipeline, ErrorCode::Cancelled, waited);
+        }
+    }
+
     pub(crate) fn counts(&self) -> Counts {
         Counts {
             requests: self.requests.load(Ordering::Relaxed),
             errors: self.errors.load(Ordering::Relaxed),
             slow: self.slow.load(Ordering::Relaxed),
+            abandoned: self.abandoned.load(Ordering::Relaxed),
         }
     }
 }

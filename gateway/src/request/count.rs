@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use hyper::HeaderMap;
 use mosec_types::{ErrorCode, RequestId};
+use tokio::time::Instant;
 
 use crate::access_log;
 use crate::http::errors::{ErrorFormat, RequestError};
@@ -15,6 +16,8 @@ use crate::shared::Shared;
 /// as one whose client disconnected.
 pub(super) struct CountGuard {
     pub(super) route: Arc<Route>,
+    /// Whether the request waits for the start of its pipeline, which says nothing about its revision.
+    pub(super) is_held: bool,
     is_armed: bool,
 }
 
@@ -22,6 +25,7 @@ impl CountGuard {
     pub(super) fn new(route: Arc<Route>) -> Self {
         Self {
             route,
+            is_held: false,
             is_armed: true,
         }
     }
@@ -72,6 +76,12 @@ impl Drop for CountGuard {
         if self.is_armed {
             // MOSEC's metric does not count cancelled requests.
             self.count_result(ErrorCode::Cancelled.http_status());
+            // A client cancels its call at the deadline, often just before the gateway would.
+            let route = &self.route;
+            if let Some(deadline) = route.client_deadline.filter(|_| !self.is_held) {
+                let waited = (Instant::now() + route.timeout).saturating_duration_since(deadline);
+                route.metrics.traffic.record_abandoned(&route.pipeline, waited);
+            }
         }
     }
 }

@@ -43,7 +43,8 @@ pub(super) async fn until_active(
         request.permits.pipeline = Some(open);
         return Ok((route, None));
     }
-    let guard = CountGuard::new(route.clone());
+    let mut guard = CountGuard::new(route.clone());
+    guard.is_held = true;
     match hold(shared, &gate, &route, request, waiting).await {
         Ok((route, waited)) => {
             guard.disarm();

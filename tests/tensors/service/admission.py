@@ -19,7 +19,7 @@ class Probe(TensorMixin, Worker):
         order = json.loads(tensors["order"][0])
         if "status" in order:
             raise HTTPError(order["status"], order["text"])
-        if "hold" in order:
+        if "hold" in order and order.get("except", "") != os.environ.get("REVISION"):
             Path(order["hold"], "started").touch()
             while not ctx.cancelled():
                 time.sleep(0.01)

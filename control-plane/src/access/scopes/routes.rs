@@ -1,7 +1,7 @@
 //! Keeps a limited deployer from receiving the requests of other pipelines.
 //!
-//! The state only rejects the paths that a route answers itself. Gateways also prefer a path to an engine above it, and an encoded
-//! path to its decoded form. Either would give the deployer the requests of others, with their API keys.
+//! The state only rejects equal paths, and the calls of a protocol. Gateways also prefer a path to an engine above it, and
+//! an encoded path to its decoded form. Either would give the deployer the requests of others, with their API keys.
 
 use mosec_types::spec::{MODELS_PATH, RESERVED_PATHS, contains_path};
 use mosec_types::{PipelineSpec, RouteSpec, Scope};

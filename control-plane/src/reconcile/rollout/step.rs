@@ -158,12 +158,20 @@ impl Update<'_> {
         if !self.deployment().phase.accepts_requests() {
             return None;
         }
-        match self.check_thresholds() {
-            ThresholdResult::Exceeded(reason) => {
-                Some(format!("as {}, {reason}", self.deployment().phase.name()))
-            }
-            ThresholdResult::WithinLimits | ThresholdResult::TooFewRequests => None,
-        }
+        let reason = match self.check_thresholds() {
+            ThresholdResult::Exceeded(reason) => reason,
+            ThresholdResult::WithinLimits | ThresholdResult::TooFewRequests => self.check_deadlines()?,
+        };
+        Some(format!("as {}, {reason}", self.deployment().phase.name()))
+    }
+
+    /// Compares the same period of both revisions, if it is known and both get requests.
+    fn check_deadlines(&self) -> Option<String> {
+        let (new, old) = (self.deployment(), self.serving?.deployment.revision);
+        let recent = self.traffic.counts_in_rollout(old).filter(|_| new.weight < 100);
+        let serving = recent.unwrap_or_else(|| self.traffic.counts(old));
+        let counts = self.traffic.counts(new.revision);
+        counts.check_deadlines(&serving, &new.spec.rollout.thresholds)
     }
 
     fn check_thresholds(&self) -> ThresholdResult {

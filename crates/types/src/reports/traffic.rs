@@ -4,6 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::spec::rollout::{HUNDRED_PERCENT, Thresholds};
 
+/// Standard errors by which two shares must differ. Chance rarely reaches this, although each report repeats the comparison.
+const SIGNIFICANCE: f64 = 4.0;
+
 /// Request counts of one revision since its gateway started. Counts of several gateways can be added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Counts {
@@ -13,6 +16,9 @@ pub struct Counts {
     pub errors: u64,
     /// Requests that took longer than the rollout's [`Thresholds::max_p99`].
     pub slow: u64,
+    /// Calls of gRPC with a deadline whose client stopped waiting. Only the `slow` ones are among the `requests`.
+    #[serde(default)]
+    pub abandoned: u64,
 }
 
 /// Result of comparing request counts with the limits of a rollout.
@@ -31,6 +37,7 @@ impl std::ops::AddAssign for Counts {
         self.requests = self.requests.saturating_add(other.requests);
         self.errors = self.errors.saturating_add(other.errors);
         self.slow = self.slow.saturating_add(other.slow);
+        self.abandoned = self.abandoned.saturating_add(other.abandoned);
     }
 }
 
@@ -44,6 +51,7 @@ impl Counts {
             requests,
             errors,
             slow,
+            ..
         } = *self;
         if requests < u64::from(thresholds.min_requests) {
             return ThresholdResult::TooFewRequests;
@@ -69,6 +77,24 @@ impl Counts {
         }
         ThresholdResult::WithinLimits
     }
+
+    /// Returns a description if clients abandon clearly more calls than with the `serving` revision. An impatient client
+    /// abandons those of both.
+    pub fn check_deadlines(&self, serving: &Self, thresholds: &Thresholds) -> Option<String> {
+        let [(new, all_new), (old, all_old)] =
+            [self, serving].map(|it| (it.abandoned as f64, it.abandoned as f64 + it.requests as f64));
+        if thresholds.is_empty() || all_new < f64::from(thresholds.min_requests.max(1)) || all_old < 1.0 {
+            return None;
+        }
+        let parts = thresholds.max_errors.unwrap_or(HUNDRED_PERCENT / 100);
+        let excess = new / all_new - old / all_old - f64::from(parts) / f64::from(HUNDRED_PERCENT);
+        // The larger variance keeps a few calls from being significant if the share is small.
+        let variance = |share: f64| share * (1.0 - share) * (1.0 / all_new + 1.0 / all_old);
+        let variance = variance((new + old) / (all_new + all_old)).max(variance(new / all_new));
+        (excess > SIGNIFICANCE * variance.sqrt()).then(|| {
+            format!("{new} of {all_new} requests missed their deadline, but {old} of {all_old} with the serving revision")
+        })
+    }
 }
 
 #[cfg(test)]
@@ -78,11 +104,44 @@ mod tests {
     use super::*;
 
     #[test]
+    fn missed_deadlines_count_only_beyond_those_of_the_serving_revision() {
+        let thresholds = Thresholds {
+            max_errors: Some(100),
+            max_p99: None,
+            min_requests: 20,
+        };
+        for (new, old, fails) in [
+            ((20, 20), (0, 180), true),
+            ((50, 1000), (9, 9000), true),
+            ((600, 1000), (2700, 9000), true),
+            ((19, 19), (0, 180), false),
+            ((20, 20), (180, 180), false),
+            ((20, 20), (0, 0), false),
+            ((10, 20), (54, 180), false),
+            ((2, 20), (2, 2000), false),
+            ((900, 100_000), (0, 900_000), false),
+        ] {
+            let [new, old] = [new, old].map(|(abandoned, all)| Counts {
+                abandoned,
+                requests: all - abandoned,
+                ..Counts::default()
+            });
+            assert_eq!(
+                new.check_deadlines(&old, &thresholds).is_some(),
+                fails,
+                "{new:?} {old:?}"
+            );
+            assert_eq!(new.check_deadlines(&old, &Thresholds::default()), None);
+        }
+    }
+
+    #[test]
     fn exceeded_limits_are_reported() {
         let counts = |requests, errors, slow| Counts {
             requests,
             errors,
             slow,
+            abandoned: 0,
         };
         let thresholds = Thresholds {
             max_errors: Some(100),

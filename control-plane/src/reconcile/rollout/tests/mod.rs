@@ -591,7 +591,7 @@ fn report_requests(cluster: &mut SimulatedCluster, requests: u64, errors: u64) {
     let counts = mosec_types::traffic::Counts {
         requests,
         errors,
-        slow: 0,
+        ..Default::default()
     };
     let counts = (0..100).map(|revision| (Revision(revision), counts)).collect();
     cluster.traffic.record_report("g", counts, cluster.now);

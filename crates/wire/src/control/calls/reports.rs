@@ -46,6 +46,7 @@ impl From<(Revision, Counts)> for proto::RevisionTraffic {
             requests: counts.requests,
             errors: counts.errors,
             slow: counts.slow,
+            abandoned: counts.abandoned,
         }
     }
 }
@@ -56,6 +57,7 @@ impl proto::RevisionTraffic {
             requests: self.requests,
             errors: self.errors,
             slow: self.slow,
+            abandoned: self.abandoned,
         };
         (Revision(self.revision), counts)
     }
