@@ -1,4 +1,4 @@
-"""Runs an async `forward` that calls other stages. Other workers do not import this module."""
+"""Runs an async `forward` that calls other stages. Plain workers do not import this module."""
 
 import asyncio
 

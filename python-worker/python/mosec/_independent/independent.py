@@ -51,28 +51,34 @@ def _event_loop() -> Iterator[asyncio.Runner]:
             raise
 
 
-def _run_async(channel: Channel, worker_class: type[Worker], spec: WorkerSpec, size: int, limit: TimeLimit) -> None:
-    async def create_in_event_loop() -> tuple[Worker, type[ConcurrentLoop]]:
-        if "calls" not in spec:
-            return lifecycle.instantiate(worker_class, spec), ConcurrentLoop
-        from mosec._calls.create import create_caller
+def _create_loop(worker: Worker, spec: WorkerSpec, size: int, limit: TimeLimit) -> ConcurrentLoop:
+    if isinstance(worker, WebSocketWorker):
+        from mosec._independent.websocket_loop import WebSocketLoop
+
+        return WebSocketLoop(worker, size, limit, spec["max_request_bytes"])
+    if has_tensors(type(worker)):
+        from mosec._independent.tensors import ConcurrentTensorLoop, TensorCallerLoop
+
+        return (TensorCallerLoop if "calls" in spec else ConcurrentTensorLoop)(worker, size, limit)
+    if "calls" in spec:
         from mosec._independent.caller import CallerLoop
 
+        return CallerLoop(worker, size, limit)
+    return ConcurrentLoop(worker, size, limit)
+
+
+def _run_async(channel: Channel, worker_class: type[Worker], spec: WorkerSpec, size: int, limit: TimeLimit) -> None:
+    async def create_in_event_loop() -> Worker:
         create_worker = functools.partial(lifecycle.instantiate, worker_class, spec, None)
-        return await create_caller(spec, create_worker, limit.restart_process), CallerLoop
+        if "calls" not in spec:
+            return create_worker()
+        from mosec._calls.create import create_caller
+
+        return await create_caller(spec, create_worker, limit.restart_process)
 
     with _event_loop() as event_loop:
-        worker, loop_class = event_loop.run(create_in_event_loop())
-        if isinstance(worker, WebSocketWorker):
-            from mosec._independent.websocket_loop import WebSocketLoop
-
-            loop: ConcurrentLoop = WebSocketLoop(worker, size, limit, spec["max_request_bytes"])
-        else:
-            loop = loop_class(worker, size, limit)
-        if has_tensors(worker_class):
-            from mosec._independent.tensors import add_codec
-
-            add_codec(loop, worker)
+        worker = event_loop.run(create_in_event_loop())
+        loop = _create_loop(worker, spec, size, limit)
         if size == 1:
             internal_logger().info(
                 "%s other requests wait while `forward` awaits: set `max_concurrency` to serve them at the same time",

@@ -1,43 +1,57 @@
 """Serves tensors with `calls` or `max_concurrency`, so that each request has its own connection and task."""
 
+import functools
 from typing import Any
 
 from mosec import errors
+from mosec._independent.caller import CallerLoop
 from mosec._independent.concurrent import ConcurrentLoop
 from mosec._independent.connection import Exchange
-from mosec._responses.complete import JSON, unpack
+from mosec._responses.complete import JSON
 from mosec._tensors.forward import TensorForward
-from mosec._tensors.requests import Request
-from mosec._tensors.responses import TensorEncoder
+from mosec._tensors.requests import LENGTH_HEADER, Request
+from mosec._tensors.responses import encode_outputs
 from mosec._tensors.signature import checked_arrays
 from mosec.context import Context
 from mosec.response import Response
-from mosec.worker import Worker
 
 
-def add_codec(loop: ConcurrentLoop, worker: Worker) -> None:
-    """Makes a loop decode and encode tensors around each call of `forward`."""
-    tensors, encoder, forward = TensorForward(worker), TensorEncoder(worker), loop._forward
+class _TensorExchange(Exchange):
+    def __init__(self, tensors: TensorForward, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._tensors = tensors
 
-    class TensorExchange(Exchange):
-        def decode(self) -> Request | bytes:
-            if not self._body.is_from_client:
-                return tensors.decoder.from_arrays(self._body.decode(worker, self.context))
-            return tensors.decode_body(self.state.flags(), self.state.headers(), memoryview(self._body.payload))
+    def decode(self) -> Request | bytes:
+        if not self._body.is_from_client:
+            return self._tensors.decoder.from_arrays(self._body.decode(self._worker, self.context))
+        return self._tensors.decode_body(self.state.flags(), self.state.headers(), memoryview(self._body.payload))
 
-    async def respond(data: Any, context: Context) -> Any:
+
+class ConcurrentTensorLoop(ConcurrentLoop):
+    """Decodes and encodes tensors around each call of `forward`."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._tensors = TensorForward(self._worker)
+        self._create_exchange = functools.partial(_TensorExchange, self._tensors)
+        self._forward_arrays = self._forward
+        self._forward = self._forward_request
+
+    async def _forward_request(self, data: Any, context: Context) -> Any:
         if isinstance(data, bytes):  # a description of the model
             return Response(data, content_type=JSON)
-        request = data if isinstance(data, Request) else tensors.decoder.from_example(data)
+        request = data if isinstance(data, Request) else self._tensors.decoder.from_example(data)
         context._parameters = request.head.parameters
-        result = await forward(tensors.inputs_of([request]), context)
-        outputs = checked_arrays(tensors.signature.outputs, result, errors.ServerError)
+        result = await self._forward_arrays(self._tensors.inputs_of([request]), context)
+        outputs = checked_arrays(self._tensors.signature.outputs, result, errors.ServerError)
         if not request.head.outputs:
             return outputs
-        code, payload = encoder.encode(context._state.flags(), (request, outputs))
-        if code == errors.OK:
-            return Response(payload, content_type=JSON)
-        status, headers, text = unpack(payload[0])
-        return Response(b"".join([text, *payload[1:]]), status, dict(headers))
+        text, pieces = encode_outputs(context._state.flags(), request, outputs)
+        if not pieces:
+            return Response(text, content_type=JSON)
+        headers = {LENGTH_HEADER: str(len(text)), "content-type": "application/octet-stream"}
+        return Response(b"".join([text, *pieces]), headers=headers)
 
-    loop._create_exchange, loop._forward = TensorExchange, respond
+
+class TensorCallerLoop(ConcurrentTensorLoop, CallerLoop):
+    """The same for a worker with `calls`."""

@@ -23,16 +23,21 @@ class TensorEncoder(ResultEncoder):
         request, arrays = result
         if not request.head.outputs:
             return super().encode(flags, arrays)
-        entries, pieces = [], []
-        for tensor, is_binary in request.head.outputs:
-            array = arrays[tensor.name]
-            if is_binary:
-                pieces.append(data := values.to_binary(tensor, array))
-                entries.append(_entry(tensor, array.shape, len(data)))
-            else:
-                entries.append(b'%b,"data":%b}' % (_entry(tensor, array.shape)[:-1], values.to_json(tensor, array)))
-        text = b"".join((b"{", request.id, _model_members(flags), b",".join(entries), b"]}"))
+        text, pieces = encode_outputs(flags, request, arrays)
         return (errors.RESPONSE, [_BINARY_START % (len(text), text), *pieces]) if pieces else (errors.OK, text)
+
+
+def encode_outputs(flags: int, request: Request, arrays: Arrays) -> tuple[bytes, list[Any]]:
+    """Returns the JSON of a response, and the binary data that follows it."""
+    entries, pieces = [], []
+    for tensor, is_binary in request.head.outputs:
+        array = arrays[tensor.name]
+        if is_binary:
+            pieces.append(data := values.to_binary(tensor, array))
+            entries.append(_entry(tensor, array.shape, len(data)))
+        else:
+            entries.append(b'%b,"data":%b}' % (_entry(tensor, array.shape)[:-1], values.to_json(tensor, array)))
+    return b"".join((b"{", request.id, _model_members(flags), b",".join(entries), b"]}")), pieces
 
 
 def model_name(flags: int) -> str:
