@@ -23,6 +23,15 @@ def leave_network() -> None:
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
 
 
+def leave_network_with_model(name: str) -> None:
+    """Same as `leave_network`, but first downloads a model from Hugging Face."""
+    if not has_left_network():
+        from huggingface_hub import snapshot_download
+
+        snapshot_download(name, allow_patterns=["*.json", "*.txt", "*.safetensors"])
+    leave_network()
+
+
 def prepare_for_ray() -> None:
     """Sets variables that Ray reads during its import. Exits if this process could reach other hosts."""
     if not has_left_network():

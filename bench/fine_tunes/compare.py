@@ -19,7 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
-from offline import has_left_network, leave_network
+from offline import leave_network_with_model
 from run import ROOT, START_TIMEOUT, RunningServer, ServerError, Workload
 
 sys.path.append(str(ROOT / "examples/lora"))
@@ -53,11 +53,7 @@ class Answer(NamedTuple):
 
 def main() -> None:
     options = parse_arguments()
-    if not has_left_network():
-        from huggingface_hub import snapshot_download
-
-        snapshot_download(BASE, allow_patterns=["*.json", "*.txt", "*.safetensors"])
-    leave_network()
+    leave_network_with_model(BASE)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # stops the servers, too
     with tempfile.TemporaryDirectory() as adapters, contextlib.ExitStack() as stack:
         os.environ.update(HF_HUB_OFFLINE="1", OMP_NUM_THREADS="1", TOKENIZERS_PARALLELISM="false")

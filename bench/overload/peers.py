@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from arrivals import WRONG, Client, Request, allow_many_connections, answer_rate, poisson
 from curves import Curve, draw, format_table
-from offline import has_left_network, leave_network
+from offline import leave_network_with_model
 from run import ROOT, RunningServer, ServerError, Workload
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
@@ -53,11 +53,7 @@ def list_servers(venv: Path) -> dict[str, Server]:
 
 def main() -> None:
     options = parse_arguments()
-    if not has_left_network():
-        from huggingface_hub import snapshot_download
-
-        snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", "*.safetensors"])
-    leave_network()
+    leave_network_with_model(MODEL)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # stops the servers, too
     allow_many_connections()
     # With one thread for the model, the server and the client have a core of their own.
