@@ -2,7 +2,7 @@
 //! buffer in `python-worker/src/channel/view.rs`.
 //!
 //! Payloads are in an [`Arena`] that all workers of a node share, and only the agent allocates memory in it. In
-//! addition, each worker has its own channel: two rings of 64-byte descriptors, an eventfd for each direction that
+//! addition, each worker has its own channel: two rings of 64-byte descriptors, a doorbell for each direction that
 //! wakes the other side, and a control socket. The socket transfers file descriptors, and closes when the other process
 //! ends. The agent uses [`AgentChannel`], and the worker uses [`WorkerChannel`].
 //!
@@ -22,11 +22,7 @@ mod arena;
 #[cfg(not(loom))]
 mod channel;
 #[cfg(not(loom))]
-mod clock;
-#[cfg(not(loom))]
 mod confine;
-#[cfg(not(loom))]
-mod doorbell;
 #[cfg(not(loom))]
 mod family;
 #[cfg(not(loom))]
@@ -50,13 +46,13 @@ pub use self::{
         ProtocolViolation, RequestItem, ResponseItem, SubmitError, WorkerEvent,
     },
     arena::{Arena, ArenaConfig, ArenaFull, ArenaStats, Extent, Slice},
-    channel::{SOCKET_DIR_VARIABLE, control::ControlError, readable::Readable},
-    clock::{now_micros, now_nanos},
+    channel::{METRICS_SOCKET_VARIABLE, SOCKET_DIR_VARIABLE, control::ControlError, readable::Readable},
     confine::confine,
-    doorbell::WaitResult,
     family::Family,
-    inherit::inherit,
+    inherit::{inherit, inherit_nothing},
     segment::{OutOfBounds, SegmentError, ShmBackend, ShmConfig, remove_stale_segments},
+    system::clock::{now_micros, now_nanos},
+    system::doorbell::WaitResult,
     worker::{
         AttachError, Batch, BatchItem, Next, OnAgentExit, Payload, PendingResponses, Progress, RespondError,
         Response, SkippedItems, View, Watch, WorkerChannel, WorkerError,

@@ -607,27 +607,41 @@ fn workers_receive_long_specifications_and_reject_other_protocol_versions() {
     let (ours, theirs) = std::os::unix::net::UnixDatagram::pair().expect("a pair");
     assert!(
         WorkerChannel::attach(theirs.into(), OnAgentExit::Report).is_err(),
-        "not a SEQPACKET socket"
+        "another type of socket"
     );
     drop(ours);
-    let (ours, theirs) = seqpacket();
-    rustix::io::write(&ours, br#"{"type":"hello","version":999,"news":[]}"#).expect("written");
+    let (agent, theirs) =
+        AgentChannel::create(&arena, Generation(1), &ChannelConfig::default()).expect("a channel");
+    let hello = br#"{"type":"hello","version":999,"news":[]}"#;
+    let ours = agent.control_fd();
+    if mosec_shm_ring::system::is_portable() {
+        rustix::io::write(ours, &(hello.len() as u32).to_le_bytes()).expect("written");
+    } else {
+        // Workers of earlier releases accept no other type.
+        let kind = rustix::net::sockopt::socket_type(ours);
+        assert_eq!(kind, Ok(rustix::net::SocketType::SEQPACKET));
+    }
+    rustix::io::write(ours, hello).expect("written");
     let error = WorkerChannel::attach(theirs, OnAgentExit::Report)
         .expect_err("another protocol version")
         .to_string();
     assert!(error.contains("version 999"), "{error}");
     let mut text = [0; 1000];
-    let read = rustix::io::read(&ours, &mut text).expect("the error of the worker");
+    let read = rustix::io::read(ours, &mut text).expect("the error of the worker");
     assert!(String::from_utf8_lossy(&text[..read]).contains("version 999"));
 }
 
-fn seqpacket() -> (std::os::fd::OwnedFd, std::os::fd::OwnedFd) {
-    use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
-    socketpair(
-        AddressFamily::UNIX,
-        SocketType::SEQPACKET,
-        SocketFlags::CLOEXEC,
-        None,
-    )
-    .expect("a pair")
+#[tokio::test]
+async fn the_doorbell_wakes_the_agent_more_often_than_a_pipe_has_room() {
+    let (_arena, agent, worker) = pair(1 << 20, 64);
+    let doorbell = mosec_shm_ring::Readable::new(agent.doorbell_fd()).expect("registered");
+    for batch in 0..10_000 {
+        send(&agent, batch, &[Bytes::new()], 0).expect("a free slot");
+        assert!(agent.announce_wait());
+        next_batch(&worker);
+        worker.respond(batch, &[response(0, b"")], 0).expect("sent");
+        let woken = tokio::time::timeout(TIMEOUT, doorbell.wait()).await;
+        woken.expect("a ring").expect("a runtime");
+        agent.poll_responses(&mut Vec::new()).expect("a valid ring");
+    }
 }

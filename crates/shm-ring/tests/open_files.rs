@@ -13,11 +13,14 @@ use mosec_shm_ring::{ChannelConfig, PendingResponses, Progress, ShmBackend};
 use crate::support::{PREFIX, arena_of, connect, item, next_batch, response};
 
 fn open_files() -> usize {
-    std::fs::read_dir("/proc/self/fd").expect("proc").count()
+    std::fs::read_dir("/dev/fd").expect("open files").count()
 }
 
 /// Returns the names of the segments that this process has created.
 fn segment_names() -> Vec<String> {
+    if cfg!(target_os = "macos") {
+        return Vec::new();
+    }
     let own = format!("{PREFIX}-{}-", std::process::id());
     std::fs::read_dir("/dev/shm")
         .expect("shm")

@@ -209,6 +209,16 @@ fn each_item_has_the_headers_of_its_request() {
 }
 
 #[test]
+fn python_reads_the_same_clock() {
+    let before = now_micros();
+    let mut python = std::process::Command::new("python3");
+    python.args(["-c", "import time; print(time.monotonic_ns() // 1000)"]);
+    let output = String::from_utf8(python.output().unwrap().stdout).unwrap();
+    assert!((before..=now_micros()).contains(&output.trim().parse::<u64>().unwrap()));
+}
+
+#[test]
+#[cfg(target_os = "linux")]
 fn the_clock_starts_at_boot_like_that_of_python() {
     let before = now_micros();
     let uptime = std::fs::read_to_string("/proc/uptime").unwrap();

@@ -10,6 +10,7 @@ use futures_util::future::{AbortHandle, abortable};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use mosec_dispatch::{Registry, Request};
+use mosec_shm_ring::system::imitate_small_buffer;
 use mosec_types::{ErrorCode, StageIndex, StageKey};
 use serde::Serialize;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter};
@@ -85,6 +86,8 @@ impl CallSocket {
         };
         let (stream, of_worker) = std::os::unix::net::UnixStream::pair()?;
         stream.set_nonblocking(true)?;
+        imitate_small_buffer(&stream)?;
+        imitate_small_buffer(&of_worker)?;
         let (mut specs, mut callees) = (BTreeMap::new(), BTreeMap::new());
         for (handle, &index) in &stage.calls {
             let callee = Callee::new(pool, index, log.cloned()).ok_or(io::ErrorKind::NotFound)?;

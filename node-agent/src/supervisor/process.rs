@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use mosec_dispatch::retry::WorkerEnd;
-use mosec_shm_ring::{Family, SOCKET_DIR_VARIABLE};
+use mosec_shm_ring::{Family, METRICS_SOCKET_VARIABLE, SOCKET_DIR_VARIABLE};
 use mosec_types::feature::Feature;
 use mosec_types::spec::PythonSource;
 use mosec_types::{ReplicaId, StageSpec};
@@ -33,7 +33,6 @@ use crate::pool::worker::turns::OpenLimits;
 use crate::secrets::Mask;
 
 /// Variable with the name of the socket to which a worker sends its metrics.
-const METRICS_SOCKET: &str = "MOSEC_WORKER_METRICS_SOCKET";
 /// Variable that makes a worker log text instead of JSON, although its output is a pipe. Same as in `log.py`.
 const READABLE_LOGS: &str = "MOSEC_INTERNAL_READABLE_LOGS";
 /// Variable that makes `runner.py` run a template instead of a worker.
@@ -45,9 +44,9 @@ const FOR_ENGINE: &str = "MOSEC_INTERNAL_FOR_ENGINE_";
 /// Variable with the interpreter that the virtual environment of an engine extends.
 const BASE_PYTHON: &str = "MOSEC_INTERNAL_BASE_PYTHON";
 
-/// Maximum length of the path in which directories for sockets are created. The path of a Unix socket has at most 107 bytes.
-/// The directory adds 23, and vLLM adds 37 for a name that is a UUID.
-const MAX_TEMP_DIR_BYTES: usize = 107 - 23 - 37;
+/// Maximum length of the path in which directories for sockets are created. The path of a Unix socket has at most 107 bytes,
+/// and 103 on macOS. The directory adds 23, and vLLM adds 37 for a name that is a UUID.
+const MAX_TEMP_DIR_BYTES: usize = mosec_shm_ring::system::MAX_SOCKET_PATH_BYTES - 23 - 37;
 
 /// Follows the class in a pipeline that needs a [`Feature`]. `runner.py` removes it. The package of an earlier release
 /// would ignore the feature, and fails to load the class instead.
@@ -190,12 +189,13 @@ impl Process {
         calls: Option<OwnedFd>,
     ) -> anyhow::Result<Self> {
         let mut command = runner_command(replica, inputs, control);
+        mosec_shm_ring::inherit_nothing(command.as_std_mut());
         if let Some(calls) = calls {
             mosec_shm_ring::inherit(command.as_std_mut(), calls);
         }
         let metrics_socket = open_metrics_socket(replica, inputs);
         if let Some(socket) = &metrics_socket {
-            command.env(METRICS_SOCKET, &socket.name);
+            command.env(METRICS_SOCKET_VARIABLE, &socket.name);
         }
         let mark = Family::needs_variable().then(rand::random::<u64>);
         command.envs(mark.map(|mark| (Family::VARIABLE, mark.to_string())));
@@ -229,7 +229,7 @@ impl Process {
         let mut env = template.changed_variables(replica);
         env.insert(SOCKET_DIR_VARIABLE, Some(socket_dir.to_string_lossy().into()));
         env.insert(
-            METRICS_SOCKET,
+            METRICS_SOCKET_VARIABLE,
             metrics_socket.as_ref().map(|socket| socket.name.clone()),
         );
         let mark = Family::needs_variable().then(rand::random::<u64>);
@@ -533,12 +533,13 @@ fn open_metrics_socket(replica: &Replica, inputs: &Inputs) -> Option<MetricsSock
         return None;
     }
     let log_error = |error| tracing::warn!(%error, "cannot open the socket for the metrics of a worker");
-    let dir = inputs.sandbox.as_ref().map(|sandbox| sandbox.temp_dir.as_path());
+    let dir = inputs.sandbox.as_ref().map(|sandbox| sandbox.temp_dir.clone());
+    let dir = dir.or_else(|| mosec_shm_ring::system::is_portable().then(|| socket_parent(replica)));
     let socket = replica.shared.metrics_receiver.listen(
         (replica.pool.stage, replica.id),
         replica.metric_labels(),
         &replica.agent.metrics_registry,
-        dir,
+        dir.as_deref(),
         inputs.secrets.mask.clone(),
     );
     socket.map_err(log_error).ok()

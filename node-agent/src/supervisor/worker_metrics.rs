@@ -2,6 +2,7 @@
 //!
 //! Each process gets an abstract Unix socket, which needs no writable directory. It opens one connection for each page.
 //! An isolated process cannot reach abstract sockets, so its socket is in the temporary directory of its pipeline.
+//! macOS has none, so all sockets have a path there.
 
 use std::collections::HashMap;
 use std::io;
@@ -9,9 +10,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_shm_ring::system::is_portable;
 use mosec_telemetry::{MetricsRegistry, ReplicaMetrics, ReplicaTotals, Source};
 use mosec_types::{ReplicaId, StageKey};
 use parking_lot::Mutex;
+use rustix::fs::Mode;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Mutex as AsyncMutex;
@@ -62,7 +65,13 @@ impl MetricsReceiver {
     ) -> io::Result<MetricsSocket> {
         let name = format!("mosec-metrics-{:016x}", rand::random::<u64>());
         let (listener, name) = match dir.map(|dir| dir.join(&name)) {
-            Some(path) => (UnixListener::bind(&path)?, path.to_string_lossy().into_owned()),
+            Some(path) => {
+                let listener = UnixListener::bind(&path)?;
+                if is_portable() {
+                    rustix::fs::chmod(&path, Mode::RUSR | Mode::WUSR)?;
+                }
+                (listener, path.to_string_lossy().into_owned())
+            }
             None => (UnixListener::bind(format!("\0{name}"))?, name),
         };
         let new_publisher = || {
@@ -128,9 +137,9 @@ impl Publisher {
     }
 
     async fn read_page(&mut self, stream: UnixStream) {
-        // Abstract sockets have no permissions.
+        // Abstract sockets have no permissions. On macOS, `peer_cred` fails as soon as the worker has closed its end.
         let user = rustix::process::geteuid().as_raw();
-        if !stream.peer_cred().is_ok_and(|peer| peer.uid() == user) {
+        if !is_portable() && !stream.peer_cred().is_ok_and(|peer| peer.uid() == user) {
             return;
         }
         let (mut stream, mut page) = (stream.take(MAX_PAGE_BYTES as u64), String::new());

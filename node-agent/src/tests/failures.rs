@@ -15,7 +15,7 @@ use mosec_shm_ring::{Batch, now_micros};
 use mosec_types::{ErrorCode, ReplicaId, SpanKind};
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, SocketFlags, SocketType,
+    SendAncillaryMessage, SendFlags, SocketFlags,
 };
 
 use super::harness::{
@@ -435,7 +435,7 @@ fn forward_messages(agent: &OwnedFd, worker: &OwnedFd) -> File {
     let mut rings = None;
     let mut bytes = vec![0; 64 << 10];
     loop {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(4))];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(6))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let mut buffers = [IoSliceMut::new(&mut bytes)];
         let Ok(message) = rustix::net::recvmsg(agent, &mut buffers, &mut control, RecvFlags::DONTWAIT) else {
@@ -448,7 +448,7 @@ fn forward_messages(agent: &OwnedFd, worker: &OwnedFd) -> File {
             }
         }
         let borrowed: Vec<_> = fds.iter().map(AsFd::as_fd).collect();
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(4))];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(6))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         assert!(control.push(SendAncillaryMessage::ScmRights(&borrowed)));
         let bytes = [IoSlice::new(&bytes[..message.bytes])];
@@ -465,11 +465,14 @@ async fn responses_before_an_invalid_one_are_valid() {
     let worker = node.add_worker_with_socket(&pool, |socket| {
         let (forwarder, replacement) = rustix::net::socketpair(
             AddressFamily::UNIX,
-            SocketType::SEQPACKET,
-            SocketFlags::CLOEXEC,
+            rustix::net::sockopt::socket_type(&socket).unwrap(),
+            SocketFlags::empty(),
             None,
         )
         .unwrap();
+        for end in [&forwarder, &replacement] {
+            rustix::io::fcntl_setfd(end, rustix::io::FdFlags::CLOEXEC).unwrap();
+        }
         let rings = forward_messages(&socket, &forwarder);
         sockets = Some((rings, socket, forwarder));
         replacement

@@ -21,17 +21,16 @@ use std::sync::Arc;
 use mosec_types::Generation;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
-use rustix::fs::MemfdFlags;
-use rustix::io::Errno;
 
 use crate::arena::{Arena, ArenaFull};
 use crate::channel::control::{AgentMessage, ControlError, ControlSocket, WorkerMessage};
 use crate::channel::layout::{SharedRing, channel_bytes};
 use crate::channel::{PROTOCOL_VERSION, RING_SLOTS};
 use crate::descriptor::{Body, Descriptor, Words};
-use crate::doorbell::Doorbell;
 use crate::ring::{Consumer, CorruptRing, PeerState, Producer};
 use crate::segment::{Segment, SegmentError};
+use crate::system::doorbell::Doorbell;
+use crate::system::{is_portable, memory};
 
 pub use in_flight::{BatchResponse, ProtocolViolation, ResponseItem};
 use in_flight::{HeldPayloads, InFlightBatch};
@@ -163,7 +162,7 @@ impl AgentChannel {
         generation: Generation,
         config: &ChannelConfig,
     ) -> Result<(Self, OwnedFd), CreateError> {
-        let descriptors = |errno: Errno| CreateError::Descriptors(errno.into());
+        let descriptors = CreateError::Descriptors;
         let ring_slots = config
             .ring_slots
             .clamp(*RING_SLOTS.start(), *RING_SLOTS.end())
@@ -205,15 +204,10 @@ impl AgentChannel {
             spec_bytes: spec_json.len() as u64,
         };
         let mut state = self.state.lock();
-        self.control.send(
-            &hello,
-            &[
-                self.rings.fd(),
-                self.worker_doorbell.fd(),
-                self.agent_doorbell.fd(),
-                spec.as_fd(),
-            ],
-        )?;
+        let (worker, agent) = (&self.worker_doorbell, &self.agent_doorbell);
+        let mut fds = vec![self.rings.fd(), worker.fd(), agent.fd(), spec.as_fd()];
+        fds.extend(worker.writer().into_iter().chain(agent.writer()));
+        self.control.send(&hello, &fds)?;
         state.sent_segments = Some(0);
         // The worker maps the existing segments while it starts, so that this does not delay the first batch.
         let segments = self.arena.stats().segments;
@@ -289,6 +283,10 @@ impl AgentChannel {
         let mut state = self.state.lock();
         if std::mem::take(&mut state.is_waiting) {
             state.responses.end_wait();
+            if is_portable() {
+                // A full pipe would wake nobody. The rest of this function handles the reasons for all rings so far.
+                self.agent_doorbell.clear();
+            }
         }
         for (batch, bytes) in std::mem::take(&mut state.waiting_for_memory) {
             self.grant_memory(&mut state, batch, bytes)?;
@@ -317,7 +315,7 @@ impl AgentChannel {
     }
 
     /// Returns the agent's doorbell. It rings when there are responses after [`AgentChannel::announce_wait`], or memory
-    /// for which the worker has asked. It is never reset, because [`Readable`](crate::Readable) reports each ring.
+    /// for which the worker has asked. Callers need not reset it: [`Readable`](crate::Readable) reports each ring.
     pub fn doorbell_fd(&self) -> BorrowedFd<'_> {
         self.agent_doorbell.fd()
     }
@@ -566,7 +564,7 @@ fn ring_if_asleep(doorbell: &Doorbell, peer: PeerState) {
 
 /// Writes the specification into an anonymous file, because it may be larger than a message.
 fn spec_file(spec_json: &str) -> io::Result<std::fs::File> {
-    let file = std::fs::File::from(rustix::fs::memfd_create("mosec-spec", MemfdFlags::CLOEXEC)?);
+    let file = std::fs::File::from(memory::create_file(spec_json.len())?);
     file.write_all_at(spec_json.as_bytes(), 0)?;
     Ok(file)
 }

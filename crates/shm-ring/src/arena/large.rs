@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use super::buddy::{BuddyAllocator, MAX_BLOCK_BYTES, block_bytes, order_of};
 use super::{Arena, Extent, Inner, MAX_SEGMENTS, State};
 use crate::segment::Segment;
+use crate::system::memory::has_room;
 
 /// Payloads up to this size use ordinary blocks.
 pub(super) const THRESHOLD_BYTES: usize = mosec_types::spec::MAX_LINK_REQUEST_BYTES as usize;
@@ -51,6 +52,10 @@ impl State {
     #[cold]
     pub(super) fn alloc_large(&mut self, bytes: usize, limit: usize) -> Option<(usize, usize, u8)> {
         let order = order_of(bytes).filter(|_| bytes > 0 && USED_BYTES.load(Relaxed) + bytes <= limit)?;
+        // All segments are on one disk, and other payloads may not have been written yet.
+        if !has_room(self.segments.first()?.0.fd(), USED_BYTES.load(Relaxed) + bytes) {
+            return None;
+        }
         let mut free = self.large.sizes.iter().filter(|(_, size)| **size == 0);
         let index = match free.find(|(index, _)| self.segments[**index].0.len() >= bytes) {
             Some((&index, _)) => index,

@@ -21,8 +21,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use self::buddy::{BuddyAllocator, MAX_BLOCK_BYTES, MIN_BLOCK_BYTES, block_bytes, order_of};
-use crate::doorbell::Doorbell;
 use crate::segment::{Segment, SegmentError, ShmConfig};
+use crate::system::doorbell::Doorbell;
 
 pub use extent::{Extent, Slice};
 

@@ -1,25 +1,18 @@
 //! The control socket of a channel. It starts and stops a worker, and passes file descriptors of shared memory to it.
 //!
-//! It is a `SOCK_SEQPACKET` pair. Each datagram is a JSON object, with file descriptors as `SCM_RIGHTS`. The agent
+//! It is a [`MessageSocket`]. Each datagram is a JSON object, with file descriptors as `SCM_RIGHTS`. The agent
 //! first sends `Hello` with the protocol version, and later a `Segment` each time that the worker needs a new part of
 //! the arena. If the socket is closed, the other process has ended.
 
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
 
 use rustix::io::Errno;
-use rustix::net::{
-    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, SocketFlags, SocketType,
-};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Maximum size of a datagram, which is much less than the default buffer of a socket.
-const MAX_MESSAGE_BYTES: usize = 64 * 1024;
-/// Maximum number of file descriptors in a message. `Hello` has four.
-const MAX_FDS: usize = 4;
+pub(crate) use crate::system::socket::Datagram;
+use crate::system::socket::{MAX_FDS, MAX_MESSAGE_BYTES, MessageSocket};
 
 /// Errors of the control socket.
 #[derive(Debug, thiserror::Error)]
@@ -45,7 +38,8 @@ pub enum ControlError {
 impl From<Errno> for ControlError {
     fn from(errno: Errno) -> Self {
         match errno {
-            Errno::PIPE | Errno::CONNRESET => Self::Closed,
+            Errno::PIPE | Errno::CONNRESET | Errno::NOTCONN => Self::Closed,
+            Errno::MSGSIZE => Self::Truncated,
             Errno::AGAIN => Self::WouldBlock,
             errno => Self::Socket(errno.into()),
         }
@@ -57,7 +51,7 @@ impl From<Errno> for ControlError {
 #[serde(tag = "type", rename_all = "snake_case")]
 pub(crate) enum AgentMessage {
     /// The first message. Contains the file descriptors of the rings, the worker's doorbell, the agent's doorbell, and
-    /// a file with the worker's specification.
+    /// a file with the worker's specification. If the doorbells are pipes, their other ends follow.
     Hello {
         version: u32,
         generation: u32,
@@ -115,14 +109,7 @@ pub(crate) enum WorkerMessage {
 
 /// One end of the socket.
 #[derive(Debug)]
-pub(crate) struct ControlSocket(OwnedFd);
-
-/// A received datagram.
-#[derive(Debug)]
-pub(crate) struct Datagram {
-    pub(crate) bytes: Vec<u8>,
-    pub(crate) fds: Vec<OwnedFd>,
-}
+pub(crate) struct ControlSocket(MessageSocket);
 
 impl Datagram {
     pub(crate) fn message<M: DeserializeOwned>(&self) -> Result<M, ControlError> {
@@ -132,26 +119,20 @@ impl Datagram {
 
 impl ControlSocket {
     /// Creates a socket for the agent, and the file descriptor of the worker's socket.
-    pub(crate) fn pair() -> Result<(Self, OwnedFd), Errno> {
-        let (agent, worker) = rustix::net::socketpair(
-            AddressFamily::UNIX,
-            SocketType::SEQPACKET,
-            SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
-            None,
-        )?;
+    pub(crate) fn pair() -> io::Result<(Self, OwnedFd)> {
+        let (agent, worker) = MessageSocket::pair()?;
         // The agent must never wait for a worker. The worker has a thread that waits for messages.
-        rustix::io::ioctl_fionbio(&worker, false)?;
+        rustix::io::ioctl_fionbio(agent.fd(), true)?;
         Ok((Self(agent), worker))
     }
 
-    /// Uses a socket that another process has created. Returns `None` if `fd` is not a `SOCK_SEQPACKET` socket.
+    /// Uses a socket that another process has created. Returns `None` if `fd` has the wrong type.
     pub(crate) fn from_fd(fd: OwnedFd) -> Option<Self> {
-        let kind = rustix::net::sockopt::socket_type(&fd).ok()?;
-        (kind == SocketType::SEQPACKET).then_some(Self(fd))
+        MessageSocket::from_fd(fd).map(Self)
     }
 
     pub(crate) fn fd(&self) -> BorrowedFd<'_> {
-        self.0.as_fd()
+        self.0.fd()
     }
 
     pub(crate) fn send<M: Serialize>(&self, message: &M, fds: &[BorrowedFd<'_>]) -> Result<(), ControlError> {
@@ -159,53 +140,17 @@ impl ControlSocket {
         if bytes.len() > MAX_MESSAGE_BYTES {
             return Err(ControlError::TooLong(bytes.len()));
         }
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS))];
-        rustix::io::retry_on_intr(|| {
-            let mut ancillary = SendAncillaryBuffer::new(&mut space);
-            if !fds.is_empty() && !ancillary.push(SendAncillaryMessage::ScmRights(fds)) {
-                return Err(Errno::INVAL);
-            }
-            rustix::net::sendmsg(
-                &self.0,
-                &[IoSlice::new(&bytes)],
-                &mut ancillary,
-                SendFlags::NOSIGNAL,
-            )
-        })?;
-        Ok(())
+        Ok(self.0.send(&bytes, fds)?)
     }
 
     /// Returns the next datagram. Workers wait for it. The agent gets [`ControlError::WouldBlock`] if there is none.
     pub(crate) fn recv(&self) -> Result<Datagram, ControlError> {
-        let mut bytes = vec![0; MAX_MESSAGE_BYTES];
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS))];
-        let mut ancillary = RecvAncillaryBuffer::new(&mut space);
-        let received = rustix::io::retry_on_intr(|| {
-            let mut buffers = [IoSliceMut::new(&mut bytes)];
-            rustix::net::recvmsg(&self.0, &mut buffers, &mut ancillary, RecvFlags::CMSG_CLOEXEC)
-        })?;
-        let mut fds = Vec::new();
-        for message in ancillary.drain() {
-            if let RecvAncillaryMessage::ScmRights(received) = message {
-                fds.extend(received);
-            }
-        }
-        if received
-            .flags
-            .intersects(ReturnFlags::TRUNC | ReturnFlags::CTRUNC)
-        {
-            return Err(ControlError::Truncated);
-        }
-        if received.bytes == 0 {
-            return Err(ControlError::Closed);
-        }
-        bytes.truncate(received.bytes);
-        Ok(Datagram { bytes, fds })
+        Ok(self.0.recv()?)
     }
 
     /// Closes the connection. If a thread waits in [`ControlSocket::recv`], it gets an error.
     pub(crate) fn shut_down(&self) {
-        let _ = rustix::net::shutdown(&self.0, rustix::net::Shutdown::Both);
+        self.0.shut_down();
     }
 }
 
@@ -257,7 +202,8 @@ mod tests {
     #[test]
     fn invalid_messages_and_other_files_are_rejected() {
         let (agent, worker) = ControlSocket::pair().unwrap();
-        rustix::io::write(&worker, b"{\"type\":\"unknown\"}").unwrap();
+        let worker = MessageSocket::from_fd(worker).unwrap();
+        worker.send(b"{\"type\":\"unknown\"}", &[]).unwrap();
         let datagram = agent.recv().unwrap();
         assert!(matches!(
             datagram.message::<WorkerMessage>(),

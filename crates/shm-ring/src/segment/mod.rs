@@ -5,7 +5,7 @@
 //! `/dev/shm` causes an error at that point and not a SIGBUS later.
 //!
 //! A worker could still cause a SIGBUS in the agent by truncating a segment from `/dev/shm`. An agent that isolates its
-//! workers therefore uses anonymous memory, whose size is sealed.
+//! workers therefore uses anonymous memory, whose size is sealed. The portable code always uses temporary files.
 
 mod names;
 
@@ -14,11 +14,13 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU32, AtomicU64};
 
-use rustix::fs::{FallocateFlags, MemfdFlags, Mode, SealFlags};
+use rustix::fs::{FallocateFlags, Mode};
 use rustix::io::Errno;
 use rustix::mm::{MapFlags, ProtFlags};
 use rustix::shm;
 use shared_memory::ShmemConf;
+
+use crate::system::{is_portable, memory};
 
 pub use names::remove_stale_segments;
 
@@ -60,6 +62,8 @@ pub enum SegmentError {
     Create { bytes: usize, source: io::Error },
     #[error("not enough space for {bytes} bytes of shared memory: raise the memory limit")]
     NoSpace { bytes: usize },
+    #[error("not enough space for {bytes} bytes of shared memory: free some on the disk of $TMPDIR")]
+    DiskFull { bytes: usize },
     #[error("cannot map shared memory of {bytes} bytes")]
     Map { bytes: usize, source: io::Error },
     #[error("shared memory is {found} bytes long, expected {expected}")]
@@ -91,7 +95,7 @@ unsafe impl Sync for Segment {}
 impl Segment {
     /// Creates a zeroed segment. Uses anonymous memory if `/dev/shm` cannot spare it.
     pub(crate) fn create(config: &ShmConfig, bytes: usize) -> Result<Self, SegmentError> {
-        if config.backend == ShmBackend::Memfd || !can_spare(bytes) {
+        if is_portable() || config.backend == ShmBackend::Memfd || !can_spare(bytes) {
             return Self::create_memfd(bytes);
         }
         Self::create_posix(&config.prefix, bytes).or_else(|error| {
@@ -128,22 +132,12 @@ impl Segment {
 
     /// Returns the memory of a segment that no process uses to the system. This takes about 0.1 s for each GiB.
     pub(crate) fn clear(&self) -> io::Result<()> {
-        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        Ok(rustix::fs::fallocate(&self.fd, flags, 0, self.bytes as u64)?)
+        memory::punch_hole(&self.fd, self.bytes)
     }
 
     /// Creates a segment whose pages need memory only when they are used.
     pub(crate) fn create_sparse(bytes: usize) -> Result<Self, SegmentError> {
-        let create = |errno: Errno| SegmentError::Create {
-            bytes,
-            source: errno.into(),
-        };
-        let fd = rustix::fs::memfd_create("mosec", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)
-            .map_err(create)?;
-        rustix::fs::ftruncate(&fd, bytes as u64).map_err(create)?;
-        // With these seals, no worker can truncate the file, which would cause a SIGBUS in the agent.
-        rustix::fs::fcntl_add_seals(&fd, SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)
-            .map_err(create)?;
+        let fd = memory::create_file(bytes).map_err(|source| SegmentError::Create { bytes, source })?;
         Self::map(fd, bytes)
     }
 
@@ -345,6 +339,9 @@ fn allocate(fd: &OwnedFd, bytes: usize) -> Result<(), SegmentError> {
         match rustix::fs::fallocate(fd, FallocateFlags::empty(), 0, bytes as u64) {
             Ok(()) => return Ok(()),
             Err(Errno::INTR) => {}
+            Err(Errno::NOSPC) if is_portable() => return Err(SegmentError::DiskFull { bytes }),
+            // Not all file systems can reserve space.
+            Err(_) if is_portable() => return Ok(()),
             Err(Errno::NOSPC | Errno::NOMEM) => return Err(SegmentError::NoSpace { bytes }),
             Err(errno) => {
                 return Err(SegmentError::Create {
@@ -369,8 +366,11 @@ mod tests {
 
     #[test]
     fn both_backends_share_memory_between_mappings() {
-        let prefix = "mosec-mapping-test";
-        for ours in [Segment::create_posix(prefix, 8192), Segment::create_memfd(8192)] {
+        for ours in [
+            #[cfg(target_os = "linux")]
+            Segment::create_posix("mosec-mapping-test", 8192),
+            Segment::create_memfd(8192),
+        ] {
             let ours = ours.unwrap();
             let theirs = Segment::map(ours.fd().try_clone_to_owned().unwrap(), 8192).unwrap();
             // SAFETY: only this thread uses the segment.
@@ -383,6 +383,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn a_new_segment_has_no_name() {
         let _segment = Segment::create_posix("mosec-segment-test", 4096).unwrap();
         assert_eq!(

@@ -68,6 +68,7 @@ fn start_ticks(pid: u32) -> Option<u64> {
 }
 
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use super::*;
 

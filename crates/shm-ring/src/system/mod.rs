@@ -2,7 +2,14 @@
 //!
 //! The *portable* code uses only what both systems have, so that tests on Linux can run it.
 
+pub(crate) mod clock;
+pub(crate) mod doorbell;
+pub(crate) mod memory;
+pub(crate) mod socket;
+
 use std::sync::LazyLock;
+
+pub use socket::{MAX_SOCKET_PATH_BYTES, imitate_small_buffer, open_without_links};
 
 /// With the value `1`, a debug build for Linux runs the portable code. All processes of a node must agree on this.
 pub const PORTABLE_VARIABLE: &str = "MOSEC_TEST_PORTABLE";

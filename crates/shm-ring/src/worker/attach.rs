@@ -16,9 +16,9 @@ use super::{State, WorkerChannel};
 use crate::channel::control::{AgentMessage, ControlError, ControlSocket, HelloVersion, WorkerMessage};
 use crate::channel::layout::{SharedRing, channel_bytes};
 use crate::channel::{PROTOCOL_VERSION, RING_SLOTS};
-use crate::doorbell::Doorbell;
 use crate::ring::{Consumer, Producer};
 use crate::segment::{OutOfBounds, Segment, SegmentError};
+use crate::system::doorbell::Doorbell;
 
 /// Maximum size of a worker's specification. Real ones are much smaller.
 const MAX_SPEC_BYTES: u64 = 64 << 20;
@@ -96,8 +96,14 @@ impl WorkerChannel {
         if !RING_SLOTS.contains(&slots) || !slots.is_power_of_two() {
             return Err(AttachError::Hello("invalid ring size"));
         }
-        let [rings, worker_doorbell, agent_doorbell, spec] = <[OwnedFd; 4]>::try_from(datagram.fds)
-            .map_err(|_| AttachError::Hello("file descriptors are missing"))?;
+        let mut fds = datagram.fds.into_iter();
+        let mut next = || {
+            fds.next()
+                .ok_or(AttachError::Hello("file descriptors are missing"))
+        };
+        let [rings, worker_doorbell, agent_doorbell, spec] = [next()?, next()?, next()?, next()?];
+        let worker_doorbell = Doorbell::from_fds(worker_doorbell, fds.next());
+        let agent_doorbell = Doorbell::from_fds(agent_doorbell, fds.next());
         let spec = read_spec(spec, spec_bytes)?;
         let segment = Arc::new(Segment::map(rings, channel_bytes(slots))?);
         let (requests, responses) = SharedRing::pair(&segment, slots)?;
@@ -108,9 +114,8 @@ impl WorkerChannel {
             running: HashMap::new(),
             viewed: Arc::default(),
         };
-        let shared = Arc::new(Shared::new(control, Doorbell::from_fd(worker_doorbell)));
+        let shared = Arc::new(Shared::new(control, worker_doorbell));
         let control_thread = Some(control_thread::spawn(Arc::clone(&shared), on_agent_exit)?);
-        let agent_doorbell = Doorbell::from_fd(agent_doorbell);
         Ok((
             Self {
                 shared,

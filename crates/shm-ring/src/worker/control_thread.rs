@@ -12,9 +12,9 @@ use rustix::process::{Signal, getpid};
 
 use crate::arena::MAX_SEGMENTS;
 use crate::channel::control::{AgentMessage, ControlError, ControlSocket, Datagram};
-use crate::doorbell::Doorbell;
 use crate::family::Family;
 use crate::segment::{Segment, SegmentError};
+use crate::system::doorbell::Doorbell;
 
 /// Maximum time for which a descriptor waits until its segment is mapped. The agent sends the segment before the
 /// descriptor, so only a very busy machine delays this. If this timeout expires, the worker fails.
@@ -137,8 +137,9 @@ enum ThreadError {
 
 /// Starts the control thread.
 pub(super) fn spawn(shared: Arc<Shared>, on_agent_exit: OnAgentExit) -> io::Result<JoinHandle<()>> {
-    // The variable is read before user code can change it.
+    // The variables are read before user code can change them.
     let socket_dir = std::env::var_os(crate::channel::SOCKET_DIR_VARIABLE);
+    let metrics_socket = std::env::var(crate::channel::METRICS_SOCKET_VARIABLE).ok();
     std::thread::Builder::new()
         .name("mosec-control".to_owned())
         .spawn(move || {
@@ -155,6 +156,9 @@ pub(super) fn spawn(shared: Arc<Shared>, on_agent_exit: OnAgentExit) -> io::Resu
                     if let Some(dir) = socket_dir {
                         // This fails if the worker has not created it.
                         let _ = std::fs::remove_dir_all(dir);
+                    }
+                    if let Some(path) = metrics_socket.filter(|name| name.starts_with('/')) {
+                        let _ = std::fs::remove_file(path);
                     }
                     kill_process();
                 }

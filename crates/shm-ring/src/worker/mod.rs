@@ -24,9 +24,9 @@ use rustix::process::{Pid, getpid};
 
 use crate::channel::layout::SharedRing;
 use crate::descriptor::{Body, Descriptor, ItemEntry, Region};
-use crate::doorbell::{Doorbell, WaitResult};
 use crate::ring::{Consumer, CorruptRing, PeerState, Producer};
 use crate::segment::{OutOfBounds, Segment};
+use crate::system::doorbell::{Doorbell, WaitResult};
 
 pub use attach::AttachError;
 pub use control_thread::OnAgentExit;

@@ -16,14 +16,15 @@ use hyper::header::{ACCEPT, HOST};
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use mosec_dispatch::{Payload, Tunnel, large};
+use mosec_shm_ring::system::{is_portable, open_without_links};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
-use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::oneshot;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::engine_activity::Activity;
+use super::listen_queue::{ListenQueue, Ticket};
 use super::response_ends::ResponseEnds;
 
 /// Pause before another attempt to connect. An engine may not accept all connections at once if many requests arrive
@@ -48,6 +49,7 @@ pub(crate) struct Address {
     pub(crate) text: String,
     /// The file to which `text` refers, if the engine is isolated.
     _socket: Option<OwnedFd>,
+    queue: ListenQueue,
 }
 
 impl Address {
@@ -56,18 +58,23 @@ impl Address {
     /// With a path or a link, an isolated process could make the agent send its pickles to a worker of another pipeline.
     /// Its socket must therefore be in `own_dir`, and is opened only once.
     pub(crate) fn new(text: String, own_dir: Option<&Path>) -> io::Result<Self> {
+        let queue = ListenQueue::default();
         let Some(dir) = own_dir.filter(|_| text.starts_with('/')) else {
-            return Ok(Self { text, _socket: None });
+            return Ok(Self {
+                text,
+                _socket: None,
+                queue,
+            });
         };
         let path = Path::new(&text);
         if path.parent() != Some(dir) || path.file_name().is_none() {
             return Err(io::Error::other(format!("{text} is not in {}", dir.display())));
         }
-        let flags = OFlags::PATH | OFlags::CLOEXEC;
-        let socket = rustix::fs::openat2(CWD, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?;
+        let socket = open_without_links(path)?;
         Ok(Self {
             text: format!("/proc/self/fd/{}", socket.as_raw_fd()),
             _socket: Some(socket),
+            queue,
         })
     }
 }
@@ -87,7 +94,7 @@ impl Engine {
         &self,
         input: Option<Input>,
     ) -> io::Result<(Tunnel, oneshot::Receiver<ResponseEnds>)> {
-        let mut stream = loop {
+        let (mut stream, ticket) = loop {
             match self.try_connect().await {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     tokio::time::sleep(RETRY_PAUSE).await;
@@ -108,6 +115,7 @@ impl Engine {
         let (on_drop, closed) = oneshot::channel();
         let connection = EngineConnection {
             stream,
+            ticket,
             activity: self.activity.clone(),
             ends: ResponseEnds::default(),
             on_drop: Some(on_drop),
@@ -127,14 +135,18 @@ impl Engine {
         Ok(send_request(tunnel, request.body(Full::default())?).await?)
     }
 
-    async fn try_connect(&self) -> io::Result<Tunnel> {
+    async fn try_connect(&self) -> io::Result<(Tunnel, Option<Ticket>)> {
         if self.address.text.starts_with('/') {
+            if is_portable() {
+                let (stream, ticket) = Box::pin(self.address.queue.connect(&self.address.text)).await?;
+                return Ok((Box::new(stream), Some(ticket)));
+            }
             let stream = UnixStream::connect(&self.address.text).await?;
-            return Ok(Box::new(stream));
+            return Ok((Box::new(stream), None));
         }
         let stream = TcpStream::connect(&self.address.text).await?;
         stream.set_nodelay(true)?;
-        Ok(Box::new(stream))
+        Ok((Box::new(stream), None))
     }
 }
 
@@ -152,6 +164,7 @@ pub(crate) async fn send_request(
 /// A connection to an engine.
 struct EngineConnection {
     stream: Tunnel,
+    ticket: Option<Ticket>,
     activity: Option<Activity>,
     ends: ResponseEnds,
     on_drop: Option<oneshot::Sender<ResponseEnds>>,
@@ -173,6 +186,11 @@ impl AsyncRead for EngineConnection {
     ) -> Poll<io::Result<()>> {
         let (free, filled) = (buffer.remaining(), buffer.filled().len());
         let result = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
+        if is_portable()
+            && let Some(ticket) = self.ticket.take()
+        {
+            ticket.leave();
+        }
         self.ends.response.add(&buffer.filled()[filled..]);
         // No data is read at the end of the stream and after an error.
         if free > 0 && buffer.remaining() == free {
@@ -216,6 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "only Linux has isolation")]
     fn an_isolated_engine_cannot_lead_the_agent_to_another_socket() {
         let root = tempfile::tempdir().unwrap();
         let path = |name: &str| root.path().canonicalize().unwrap().join(name);

@@ -40,7 +40,7 @@ impl Activity {
 
 /// Creates the file unless it exists. Follows no link that the engine has put in its place or in that of `dir`.
 fn create_file(dir: &Path) -> Result<(), Errno> {
-    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let dir = rustix::fs::open(dir, flags, Mode::empty())?;
     let flags = OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
     match rustix::fs::openat(dir, FILE_NAME, flags, Mode::RUSR) {

@@ -11,6 +11,7 @@ pub(crate) mod engine;
 pub(crate) mod engine_activity;
 mod engine_crash;
 pub(crate) mod hang;
+mod listen_queue;
 mod progress;
 mod recent;
 pub(crate) mod response_ends;

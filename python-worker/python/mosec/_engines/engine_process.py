@@ -130,7 +130,9 @@ class _Address:
                 return None if response.status in healthy else f"responded with status {response.status}"
         except (TimeoutError, BlockingIOError):
             raise TimeoutError from None
-        except (OSError, http.client.HTTPException):
+        except (OSError, http.client.HTTPException) as error:
+            if _native.IS_PORTABLE and not self._is_tcp and isinstance(error, ConnectionRefusedError):
+                raise TimeoutError from None  # macOS also refuses connections while too many of them wait
             return _NO_RESPONSE
         finally:
             client.close()

@@ -82,7 +82,7 @@ class _Exporter:
                 if page != sent:
                     with socket.socket(socket.AF_UNIX) as connection:
                         connection.connect(self._address)
-                        connection.sendall(page, socket.MSG_NOSIGNAL)
+                        connection.sendall(page, getattr(socket, "MSG_NOSIGNAL", 0))
                     sent = page
             except Exception as error:
                 self._warn("the metrics of this worker", errors.summarize(error))
