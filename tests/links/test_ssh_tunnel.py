@@ -1,5 +1,6 @@
 """Runs the commands of docs/guides/remote-nodes.md with OpenSSH, and a machine that can reach nothing by itself."""
 
+import re
 import shutil
 
 import pytest
@@ -7,11 +8,9 @@ from kit import ROOT, Cluster, Load, fetch
 from kit.postgres import find_program, library_path
 from links import traffic
 
-from docs.tools.pages import find_code
-
 pytestmark = traffic.needs_own_network
 PAGE = (ROOT / "docs/guides/remote-nodes.md").read_text()
-TOKEN, TUNNEL, AGENT, MAPPED_AGENT = (code.text for code in find_code(PAGE) if code.language == "sh")
+TOKEN, TUNNEL, AGENT, MAPPED_AGENT = re.findall(r"(?s)```sh\n(.*?)```", PAGE)
 REMOTE = "203.0.113.7"
 
 
@@ -51,11 +50,11 @@ def start_sshd(cluster, remote):
     home = cluster.directory
     for key in "host", "user":
         cluster.run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key)
-    (home / "known_hosts").write_text(f"{REMOTE} {(home / 'host.pub').read_text()}")
+    (home / "known_hosts").write_text(f"[{REMOTE}]:2222 {(home / 'host.pub').read_text()}")
     server = f"HostKey {home}/host\nAuthorizedKeysFile {home}/user.pub\nStrictModes no\nPidFile none\n"
-    (home / "sshd_config").write_text(f"{server}ListenAddress {REMOTE}\nAuthenticationMethods publickey\n")
+    (home / "sshd_config").write_text(f"{server}ListenAddress {REMOTE}:2222\nAuthenticationMethods publickey\n")
     client = f"IdentityFile {home}/user\nIdentityAgent none\nUserKnownHostsFile {home}/known_hosts\nBatchMode yes\n"
-    (home / "ssh_config").write_text(f"{client}HostName {REMOTE}\nUser nobody\n")
+    (home / "ssh_config").write_text(f"{client}HostName {REMOTE}\nPort 2222\nUser nobody\n")
     # As root, it would need a user and a directory of its own.
     command = f"exec unshare --map-user=nobody --map-group=65534 {find_program('sshd', 'openssh-server')}"
     sshd = cluster.spawn(
@@ -74,7 +73,7 @@ def join_and_serve(cluster, remote, command):
 
 
 def test_a_node_joins_and_serves_through_a_tunnel(cluster, remote):
-    add_rule(cluster, remote, "filter hook postrouting", "oifname eth0 tcp sport != 22 drop")
+    add_rule(cluster, remote, "filter hook postrouting", "oifname eth0 tcp sport != 2222 drop")
     tunnel = ["sh", "-c", start_sshd(cluster, remote) + TUNNEL]
     cluster.spawn("tunnel", *tunnel, start_new_session=True)
     cluster.wait_until(lambda: ":7403" in cluster.run(*remote, "ss -ltn").stdout, "the forwarded ports")

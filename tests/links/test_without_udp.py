@@ -24,12 +24,13 @@ def test_no_request_fails_if_udp_begins_and_stops_under_load(cluster):
 
     echo = f"{cluster.url}/echo"
     with Load(lambda: traffic.echoes(echo, 100), lambda: traffic.echoes(echo, 300_000)) as load:
-        with traffic.udp_allowed(HOST):
-            with traffic.open_websocket(cluster) as socket, Load(lambda: call(f"{cluster.url}/call", 1) == 2):
+        with traffic.open_websocket(cluster) as socket, traffic.udp_allowed(HOST):
+            with Load(lambda: call(f"{cluster.url}/call", 1) == 2):
                 traffic.wait_for_links(cluster, "agent-2", quic=2)
                 load.wait_for_responses(20)
                 socket.send("still open")
                 assert socket.recv(TIMEOUT) == "STILL OPEN"
+                socket.close()
             assert "\nlinks 2 QUIC, 0 TCP\n" in cluster.mosectl("describe", "node", "agent-2")
         traffic.wait_for_links(cluster, "agent-2", tcp=2)
         traffic.wait_for_links(cluster, "agent-1", tcp=1)
