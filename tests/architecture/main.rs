@@ -4,4 +4,5 @@ mod crates;
 mod document;
 mod modules;
 mod source;
+mod systems;
 mod workspace;

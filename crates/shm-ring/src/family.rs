@@ -2,16 +2,16 @@
 //!
 //! A process can leave its group and session, lose its parent, and clear or overwrite its environment. But it inherits
 //! its resource limits. The agent therefore marks each worker with a unique value of `RLIMIT_LOCKS`, which Linux has not
-//! enforced since 2.4.25, and shows in `/proc/PID/limits`. If the host forbids this, a variable is the mark.
+//! enforced since 2.4.25, and shows in `/proc/PID/limits`. On macOS, or if the host forbids this, a variable is the mark.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
-use std::{fs, io};
+use std::io;
 
-use rustix::process::{
-    Pid, Resource, Rlimit, Signal, getpgrp, getpid, getrlimit, kill_process, kill_process_group, prlimit,
-    setrlimit,
-};
+use rustix::process::{Pid, Signal, getpgrp, getpid, kill_process, kill_process_group, test_kill_process_group};
+
+use crate::system::host::{self, Process};
+use crate::system::is_portable;
 
 /// Set in each mark. The lowest bits contain the id of the worker, and those between are random.
 const MARK_BIT: u64 = 1 << 62;
@@ -35,22 +35,13 @@ pub struct Family {
     variable: Option<u64>,
 }
 
-/// A running process of a family.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Member {
-    pid: Pid,
-    parent: i32,
-    group: i32,
-}
-
 impl Family {
     /// Environment variable with a unique number, which marks a worker if its limit cannot.
     pub const VARIABLE: &str = "MOSEC_INTERNAL_MARK";
 
-    /// Returns whether workers need [`Self::VARIABLE`], as under gVisor.
+    /// Returns whether workers need [`Self::VARIABLE`], as on macOS and under gVisor.
     pub fn needs_variable() -> bool {
-        let limit = getrlimit(Resource::Locks);
-        limit.maximum.is_some() || setrlimit(Resource::Locks, limit).is_err()
+!host::can_mark()
     }
 
     /// Adds the processes that have started with this value of [`Self::VARIABLE`].
@@ -68,18 +59,16 @@ impl Family {
         }
     }
 
-    /// Marks the worker, which must not have started other processes yet. `random` makes the mark unique.
+    /// Marks the worker, which must not have started other processes yet. `random` makes the mark unique. The portable
+    /// code has only the variable.
     ///
     /// # Errors
     ///
     /// Returns an error if the hard limit is not `unlimited`, or if the system forbids the call.
     pub fn mark(&mut self, random: u64) -> io::Result<()> {
+if is_portable() { return Ok(()); }
         let mark = MARK_BIT | (random & (MARK_BIT - 1) & !PID_MASK) | pid_bits(self.worker);
-        let limit = Rlimit {
-            current: Some(mark),
-            maximum: getrlimit(Resource::Locks).maximum,
-        };
-        prlimit(Some(self.worker), Resource::Locks, limit)?;
+host::set_mark(self.worker, mark)?;
         self.mark = Some(mark);
         Ok(())
     }
@@ -89,7 +78,7 @@ impl Family {
         let worker = getpid();
         // An inherited mark belongs to another worker.
         let is_own = |mark: &u64| mark & MARK_BIT != 0 && mark & PID_MASK == pid_bits(worker);
-        let mark = getrlimit(Resource::Locks).current.filter(is_own);
+        let mark = host::mark_of(worker).filter(is_own);
         let variable = std::env::var(Self::VARIABLE).ok().and_then(|it| it.parse().ok());
         (getpgrp() == worker).then_some(Self {
             worker,
@@ -104,6 +93,7 @@ impl Family {
     /// Servers such as Gunicorn and vLLM stop their children in order. In the first quarter of `grace`, a process therefore
     /// gets the signal only if its parent has ended.
     pub fn stop(self, grace: Duration) -> usize {
+if host::process(getpid()).is_none() { self.stop_group(grace); }
         let all_at = Instant::now() + grace / 4;
         let mut signalled = HashSet::new();
         let has_ended = self.wait(grace, |members| {
@@ -154,6 +144,16 @@ impl Family {
         self.members().iter().map(|member| member.pid).collect()
     }
 
+    /// Sends SIGTERM to the group and waits for its end, on a host that does not list processes.
+    fn stop_group(self, grace: Duration) {
+        let deadline = Instant::now() + grace;
+        // These calls fail if all processes have ended. macOS reports this as `EPERM` while there are zombies.
+        let _ = [Signal::TERM, Signal::CONT].map(|signal| kill_process_group(self.worker, signal));
+        while test_kill_process_group(self.worker).is_ok() && Instant::now() < deadline {
+            std::thread::sleep(SEARCH_INTERVAL);
+        }
+    }
+
     /// Kills the group of the worker, unless it is that of the caller. This works even if `/proc` cannot be read.
     fn kill_group(self) {
         if getpgrp() != self.worker {
@@ -163,7 +163,7 @@ impl Family {
     }
 
     /// Calls `action` with the running processes until there are none. Returns false if `timeout` expires first.
-    fn wait(self, timeout: Duration, mut action: impl FnMut(&[Member])) -> bool {
+    fn wait(self, timeout: Duration, mut action: impl FnMut(&[Process])) -> bool {
         let deadline = Instant::now() + timeout;
         loop {
             let members = self.members();
@@ -178,24 +178,21 @@ impl Family {
         }
     }
 
-    /// Returns the running processes except the calling one. Reads two files for each process of the host.
-    fn members(self) -> Vec<Member> {
+    /// Returns the running processes except the calling one. Asks twice about each process of the host.
+    fn members(self) -> Vec<Process> {
         let own = getpid();
-        let read = |entry: fs::DirEntry| {
-            let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?).filter(|&pid| pid != own)?;
-            let member = parse_stat(pid, &read_proc(pid, "stat"))?;
-            let has_mark = |mark| parse_mark(&read_proc(pid, "limits")) == Some(mark);
-            let has_variable = |it| read_proc(pid, "environ").contains(&format!("{}={it}\0", Self::VARIABLE));
-            let is_in_group = member.group == self.worker.as_raw_pid();
-            (is_in_group || self.mark.is_some_and(has_mark) || self.variable.is_some_and(has_variable))
-                .then_some(member)
+        let variable = self.variable.map(|it| format!("{}={it}", Self::VARIABLE));
+        let is_member = |process: &Process| {
+            process.group == self.worker.as_raw_pid()
+                || (self.mark.is_some() && host::mark_of(process.pid) == self.mark)
+                || variable.as_ref().is_some_and(|it| host::has_variable(process.pid, it))
         };
-        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        entries.filter_map(read).collect()
+        let all = host::pids().into_iter().filter_map(host::process);
+        Vec::from_iter(all.filter(|it| it.pid != own && !it.has_ended && is_member(it)))
     }
 }
 
-fn kill_except_trackers(members: &[Member]) {
+fn kill_except_trackers(members: &[Process]) {
     for member in members.iter().filter(|member| !is_tracker(member.pid)) {
         send(member.pid, Signal::KILL);
     }
@@ -210,33 +207,8 @@ fn send(pid: Pid, signal: Signal) {
     let _ = kill_process(pid, signal);
 }
 
-/// Returns a file of a process, or an empty text if the process has ended.
-fn read_proc(pid: Pid, name: &str) -> String {
-    let bytes = fs::read(format!("/proc/{}/{name}", pid.as_raw_pid())).unwrap_or_default();
-    String::from_utf8_lossy(&bytes).into_owned()
-}
-
 fn is_tracker(pid: Pid) -> bool {
-    read_proc(pid, "cmdline").contains(TRACKER_COMMAND)
-}
-
-/// Parses `/proc/PID/stat`. Returns `None` if the process has ended.
-fn parse_stat(pid: Pid, stat: &str) -> Option<Member> {
-    // The name of the process is in brackets, and may contain spaces and brackets itself.
-    let fields: Vec<_> = stat.rsplit_once(") ")?.1.split(' ').collect();
-    let number = |index: usize| fields.get(index)?.parse::<i32>().ok();
-    let (parent, group, threads) = (number(1)?, number(2)?, number(17)?);
-    // The state is that of the first thread. Memory and GPUs are in use until the last one has ended.
-    let has_ended = matches!(fields[0], "Z" | "X") && threads <= 1;
-    (!has_ended).then_some(Member { pid, parent, group })
-}
-
-/// Returns the soft limit for locks in `/proc/PID/limits`.
-fn parse_mark(limits: &str) -> Option<u64> {
-    let values = limits
-        .lines()
-        .find_map(|line| line.strip_prefix("Max file locks"))?;
-    values.split_whitespace().next()?.parse().ok()
+host::command_contains(pid, TRACKER_COMMAND)
 }
 
 #[cfg(test)]
@@ -244,6 +216,7 @@ mod tests {
     use std::io::{BufRead as _, BufReader, Read as _, Write as _};
     use std::os::unix::process::CommandExt as _;
     use std::process::{Child, ChildStdout, Command, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering};
 
     use super::*;
 
@@ -253,12 +226,16 @@ mod tests {
         command
             .args(["-c", &format!("read line; {script}")])
             .process_group(0);
+        static STARTS: AtomicU64 = AtomicU64::new(0);
+        let unique = (u64::from(std::process::id()) << 8) + STARTS.fetch_add(1, Ordering::Relaxed);
+        let variable = Family::needs_variable().then_some(unique);
+        command.envs(variable.map(|it| (Family::VARIABLE, it.to_string())));
         let mut child = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let mut family = Family::of_group(Pid::from_child(&child));
+        let mut family = Family::of_group(Pid::from_child(&child)).with_variable(variable);
         family.mark(u64::MAX).unwrap();
         writeln!(child.stdin.take().unwrap()).unwrap();
         let mut output = BufReader::new(child.stdout.take().unwrap());
@@ -268,7 +245,18 @@ mod tests {
 
     #[test]
     fn a_daemon_without_an_environment_gets_sigterm_and_other_families_do_not() {
-        let daemon = r#"env -i setsid sh -c 'trap "echo stopped; exit" TERM; echo; while :; do sleep 1 & wait; done' &"#;
+        check_daemon(r#"env -i setsid sh -c 'trap "echo stopped; exit" TERM; echo; while :; do sleep 1 & wait; done' &"#);
+    }
+
+    #[test]
+    fn a_daemon_with_its_environment_gets_sigterm_and_other_families_do_not() {
+        check_daemon(
+            "python3 -uc 'import os, signal as s; os.setsid(); s.pthread_sigmask(s.SIG_BLOCK, [15]); \
+             print(); s.sigwait([15]); print(\"stopped\")' &",
+        );
+    }
+
+    fn check_daemon(daemon: &str) {
         let (mut worker, family, mut output) = start(daemon);
         let (mut other_worker, other, _other_output) = start(daemon);
         worker.wait().unwrap();
@@ -292,17 +280,10 @@ mod tests {
     }
 
     #[test]
-    fn a_process_runs_until_its_last_thread_has_ended() {
-        let pid = Pid::from_raw(42).unwrap();
-        let parse = |state, threads| {
-            let stat =
-                format!("42 (a) (b c) {state} 1 7 7 0 -1 4194560 1 2 0 0 100 20 3 4 20 0 {threads} 0 5");
-            parse_stat(pid, &stat).map(|member| (member.parent, member.group))
-        };
-        assert_eq!(
-            [parse("S", 1), parse("Z", 2), parse("Z", 1)],
-            [Some((1, 7)), Some((1, 7)), None]
-        );
-        assert_eq!(parse_stat(pid, ""), None);
+    fn a_group_gets_sigterm_without_a_list_of_processes() {
+        let (mut worker, family, _output) = start("trap 'exit 7' TERM; echo; while :; do sleep 0.1; done");
+        let status = std::thread::spawn(move || worker.wait().unwrap());
+        family.stop_group(Duration::from_secs(1));
+        assert_eq!(status.join().unwrap().code(), Some(7));
     }
 }

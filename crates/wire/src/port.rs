@@ -1,13 +1,17 @@
 //! TCP ports that a process reserves before it is ready for connections.
 
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
+use std::time::Duration;
 
+use mosec_shm_ring::system::is_portable;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::TcpListener;
 
 /// Maximum number of connections that wait in the kernel until they are accepted.
 const BACKLOG: i32 = 1024;
+/// Time for a listener on this host to accept a connection.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Returns the address at which a client on this host reaches a port. Browsers refuse wildcard addresses.
 pub fn local_address(mut bound: SocketAddr) -> SocketAddr {
@@ -46,6 +50,10 @@ impl Port {
             // listening sockets block it. If two processes start during this minute, both can bind the port, but the
             // second one fails in `listen`.
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
+                // On macOS, the option would also let 0.0.0.0 and 127.0.0.1 share a port, and one would hide the other.
+                if is_portable() && TcpStream::connect_timeout(&local_address(address), PROBE_TIMEOUT).is_ok() {
+                    return Err(error);
+                }
                 socket.set_reuse_address(true)?;
                 socket.bind(&address.into())?;
             }

@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 
+use mosec_shm_ring::system::PORTABLE_VARIABLE;
 use tokio::process::Command;
 
 /// Variables that workers receive. A name that ends with `*` stands for all names with this prefix.
@@ -31,6 +32,13 @@ const WORKERS: &[&str] = &[
     "CXX",
     "CPATH",
     "LIBRARY_PATH",
+    // macOS
+    "DYLD_*",
+    "OBJC_*",
+    "VECLIB_*",
+    "MLX_*",
+    "DEVELOPER_DIR",
+    "SDKROOT",
     // The logger of services
     "MOSEC_LOG_LEVEL",
     "MOSEC_DEBUG",
@@ -121,7 +129,7 @@ impl InheritedEnv {
         if let Self::Listed(configured) = self {
             let is_inherited = |name: &OsStr| {
                 name.to_str()
-                    .is_some_and(|name| is_listed(name, additional, configured))
+                    .is_some_and(|name| name == PORTABLE_VARIABLE || is_listed(name, additional, configured))
             };
             command
                 .env_clear()

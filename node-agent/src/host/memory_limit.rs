@@ -9,6 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use mosec_shm_ring::system::host;
 use parking_lot::Mutex;
 
 use super::cgroup::{Hierarchy, V1, V2};
@@ -110,7 +111,7 @@ fn create(
 
 /// Returns the directory of this process's cgroup.
 fn own_dir(hierarchy: &Hierarchy) -> io::Result<PathBuf> {
-    let cgroups = fs::read_to_string("/proc/self/cgroup")?;
+    let cgroups = host::read_proc("self/cgroup")?;
     let path = hierarchy.path_in(&cgroups).ok_or(io::ErrorKind::NotFound)?;
     let root = Path::new(hierarchy.root);
     let dirs = [root.join(path), root.to_owned()];
@@ -131,7 +132,8 @@ fn remove_unused(parent: &Path) {
             continue;
         };
         let is_own = pid == std::process::id().to_string();
-        if is_own || !Path::new("/proc").join(pid).exists() {
+let is_gone = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
+        if is_own || host::read_proc(&format!("{pid}/stat")).is_err_and(is_gone) {
             // This fails while the cgroup contains processes.
             let _ = fs::remove_dir(entry.path());
         }

@@ -11,6 +11,7 @@ pub(crate) mod usage;
 
 use std::path::Path;
 
+use mosec_shm_ring::system::{host, is_portable};
 use mosec_types::Capacity;
 use mosec_types::resources::WHOLE_CPU;
 
@@ -29,7 +30,7 @@ pub fn capacity() -> Capacity {
 
 /// Returns the memory of this machine, or the limit of this process's cgroups if that is lower. Zero if it cannot be read.
 pub fn memory_bytes() -> usize {
-    read_memory_bytes(Path::new("/"))
+match is_portable() { true => host::physical_bytes(), false => read_memory_bytes(Path::new("/")), }
 }
 
 /// Like [`memory_bytes`], but reads the files below `root`.

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use mosec_shm_ring::system::host;
 use parking_lot::Mutex;
 
 use super::cgroup::{V1, V2};
@@ -103,7 +104,7 @@ impl Cgroups {
     ///
     /// `own_dir`: the directory of a cgroup that was created for the process.
     pub(crate) fn monitor(&self, pid: u32, own_dir: Option<&Path>) -> Option<CgroupMonitor> {
-        let cgroups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
+        let cgroups = host::read_proc(&format!("{pid}/cgroup")).ok()?;
         let own = own_dir
             .into_iter()
             .flat_map(|dir| [V1_FILES, V2_FILES].map(|names| Files::in_dir(dir, names)));

@@ -1,20 +1,19 @@
 //! Measures the memory and processor time of workers, including their child processes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::fs;
 use std::time::{Duration, Instant};
 
+use mosec_shm_ring::system::host::{self, TICKS_PER_SECOND};
 use mosec_telemetry::{Gauges, Kind, LabeledMetric, MetricsRegistry, saturating_i64};
 use mosec_types::{StageKey, WorkerUsage};
 use parking_lot::Mutex;
 use prometheus::{Counter, Opts};
+use rustix::process::Pid;
 
 /// Steps between measurements. One takes about 20 µs for each process of the host, of which there may be thousands.
 const USUAL_STEPS: u32 = 5;
 /// Time between two questions to the [`Schedule`].
 pub(crate) const SCHEDULE_STEP: Duration = Duration::from_secs(1);
-/// Unit of processor times in `/proc`: `USER_HZ`, the same on all systems that this agent runs on.
-pub(super) const TICKS_PER_SECOND: u64 = 100;
 
 /// Decides when workers are measured. If a stage gets requests after a pause, its last measurement shows an idle worker.
 /// Two early ones then replace it, of which the second covers only the time with requests.
@@ -63,7 +62,7 @@ pub(crate) struct Measured {
 }
 
 impl Meter {
-    /// Measures the processes of these groups. This reads the files of all processes in `/proc`, so it blocks for a while.
+    /// Measures the processes of these groups. This asks about all processes of the host, so it blocks for a while.
     pub(crate) fn measure(&mut self, groups: &BTreeSet<u32>) -> BTreeMap<u32, Measured> {
         self.compare(read_totals(groups), Instant::now())
     }
@@ -100,43 +99,22 @@ impl Meter {
 /// Returns the resources of each process group.
 fn read_totals(groups: &BTreeSet<u32>) -> BTreeMap<u32, Total> {
     let mut totals = BTreeMap::new();
-    for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
+    for process in host::pids().into_iter().filter_map(host::process) {
+        let group = process.group.cast_unsigned();
         // A process may end at any time.
-        let Some((group, cpu_ticks)) = fs::read_to_string(entry.path().join("stat"))
-            .ok()
-            .and_then(|stat| group_and_ticks(&stat))
-        else {
-            continue;
-        };
-        if groups.contains(&group) {
-            let status = fs::read_to_string(entry.path().join("status")).unwrap_or_default();
+        if groups.contains(&group) && let Some(usage) = host::usage(process.pid) {
             let total: &mut Total = totals.entry(group).or_default();
-            total.cpu_ticks += cpu_ticks;
-            total.memory_bytes += private_bytes(&status);
+            total.cpu_ticks += usage.cpu_ticks;
+            total.memory_bytes += usage.private_bytes;
         }
     }
     totals
 }
 
-/// Returns the process group and the processor time in `/proc/PID/stat`. The time includes child processes that have ended.
-fn group_and_ticks(stat: &str) -> Option<(u32, u64)> {
-    // The name of the process is in brackets, and may contain spaces and brackets itself.
-    let (_, fields) = stat.rsplit_once(") ")?;
-    let fields: Vec<_> = fields.split_ascii_whitespace().take(15).collect();
-    let ticks = fields.get(11..15)?.iter().map(|field| field.parse::<u64>().ok());
-    Some((fields.get(2)?.parse().ok()?, ticks.sum::<Option<_>>()?))
-}
-
-/// Returns the private memory in `/proc/PID/status`.
-pub(crate) fn private_bytes(status: &str) -> u64 {
-    bytes_after("RssAnon:", status)
-}
-
-/// Returns the size in a line of a file in `/proc`, or 0 if no line has this label.
-pub(super) fn bytes_after(label: &str, text: &str) -> u64 {
-    let line = text.lines().find_map(|line| line.strip_prefix(label));
-    let kib = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<u64>().ok());
-    kib.unwrap_or(0) * 1024
+/// Returns the private memory of a process, or 0 if it has ended.
+pub(crate) fn private_bytes(pid: u32) -> u64 {
+    let usage = Pid::from_raw(pid.cast_signed()).and_then(host::usage);
+    usage.map_or(0, |usage| usage.private_bytes)
 }
 
 /// Metrics of the resources that each worker uses.
@@ -200,15 +178,6 @@ mod tests {
     use std::process::{Command, Stdio};
 
     use super::*;
-
-    #[test]
-    fn names_of_processes_may_contain_spaces_and_brackets() {
-        let stat = "42 (a) (b c) S 1 7 7 0 -1 4194560 1 2 0 0 100 20 3 4 20 0 1 0 5 6 7";
-        assert_eq!(group_and_ticks(stat), Some((7, 127)));
-        assert_eq!(group_and_ticks("42 (a"), None);
-        assert_eq!(private_bytes("VmRSS:\t 9 kB\nRssAnon:\t    12 kB\n"), 12 * 1024);
-        assert_eq!(private_bytes(""), 0);
-    }
 
     #[test]
     fn processor_usage_is_calculated_from_two_measurements() {

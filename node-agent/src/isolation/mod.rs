@@ -1,13 +1,12 @@
 //! Keeps the code of a pipeline away from the files of the agent and of other pipelines (ADR 47, docs/concepts/security.md).
 //!
 //! Each worker, engine and installer starts in a [`Sandbox`]. It may read everything except the hidden paths, and write
-//! only to directories of its pipeline. [`rules`] selects the paths, and [`kernel`] turns them into a Landlock ruleset.
+//! only to directories of its pipeline. [`rules`] selects the paths, and [`host`] turns them into a Landlock ruleset.
 //! [`home`] and [`temp`] create the directories of a pipeline. In the worker, `_process/caches.py` leads libraries there.
 //!
 //! The agent must not follow a link in a directory that a pipeline can write to.
 
 mod home;
-mod kernel;
 mod rules;
 mod temp;
 
@@ -19,11 +18,12 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use mosec_types::PipelineName;
-use rustix::process::{DumpableBehavior, set_dumpable_behavior};
+use mosec_shm_ring::system::host::{self, Access};
+use mosec_shm_ring::system::is_portable;
 use tokio::process::Command;
 
 use self::home::Homes;
-use self::rules::{Access, Paths, SHARED_MEMORY, resolve};
+use self::rules::{Paths, SHARED_MEMORY, resolve};
 use self::temp::TempDirs;
 use crate::host::inherited_env::InheritedEnv;
 
@@ -48,6 +48,10 @@ const AGENT_VARIABLE: &str = "MOSEC_WORKER_AGENT_PID";
 const HOME_VARIABLE: &str = "MOSEC_INTERNAL_HOME";
 /// Exists on a host with systemd. In a container, nothing replaces the files in `/etc`.
 const SYSTEMD: &str = "/run/systemd/system";
+/// Explains why a host cannot isolate.
+const NEEDS: &str = "this needs Linux 5.19 or later with `landlock` in /sys/kernel/security/lsm, and in a \
+                     container a seccomp profile that allows Landlock";
+const NEEDS_LINUX: &str = "isolation is unavailable on macOS, so run this agent on Linux, or with --isolation off";
 /// Explains the limits of an isolated process.
 pub(crate) const HINT: &str = "this node isolates pipelines: write to $HOME, $TMPDIR or the uploaded directory, or \
                                allow another directory with --worker-write of the agent";
@@ -90,16 +94,16 @@ struct Inner {
 impl Isolation {
     /// Checks the kernel and the settings, and logs the result. Returns `None` if pipelines are not isolated.
     pub(crate) fn open(settings: Settings) -> anyhow::Result<Option<Self>> {
-        match (settings.mode, kernel::is_supported()) {
+        let needs = if is_portable() { NEEDS_LINUX } else { NEEDS };
+        match (settings.mode, host::can_isolate()) {
             (Mode::Off, _) => return Ok(None),
             (Mode::Auto, false) => {
                 tracing::warn!(
-                    "pipelines are not isolated, so workers can read the key of this agent: {}",
-                    kernel::NEEDS
+                    "pipelines are not isolated, so workers can read the key of this agent: {needs}"
                 );
                 return Ok(None);
             }
-            (Mode::Required, false) => anyhow::bail!("cannot isolate pipelines: {}", kernel::NEEDS),
+            (Mode::Required, false) => anyhow::bail!("cannot isolate pipelines: {needs}"),
             (_, true) => {}
         }
         let data_dir = resolve(&settings.data_dir)?;
@@ -135,9 +139,9 @@ impl Isolation {
             &settings.writable,
         )?;
         // A worker can change the resource limits of the agent, and so cause a core dump with its key.
-        set_dumpable_behavior(DumpableBehavior::NotDumpable).context("cannot disable core dumps")?;
+        host::disable_core_dumps().context("cannot disable core dumps")?;
         tracing::info!(homes = %homes_dir.display(), "pipelines are isolated");
-        for gap in kernel::gaps() {
+        for gap in host::isolation_gaps() {
             tracing::warn!("with this kernel, isolated workers can still {gap}");
         }
         if let Some(path) = paths.hidden_in("/etc".as_ref()).next()
@@ -182,7 +186,7 @@ impl Isolation {
                 rules.push((dir.canonicalize()?, Access::Read));
             }
             Ok(Sandbox {
-                ruleset: Arc::new(kernel::create_ruleset(&rules)?),
+                ruleset: Arc::new(host::create_ruleset(&rules)?),
                 user_base: std::env::var_os("PYTHONUSERBASE")
                     .unwrap_or_else(|| inner.agent_home.join(".local").into()),
                 home,
@@ -230,7 +234,7 @@ impl Sandbox {
     }
 
     fn apply<'a>(&self, command: &'a mut Command) -> &'a mut Command {
-        mosec_shm_ring::confine(command.as_std_mut(), self.ruleset.clone());
+        host::confine(command.as_std_mut(), self.ruleset.clone());
         command.env("TMPDIR", &self.temp_dir)
     }
 }

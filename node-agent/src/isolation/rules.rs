@@ -8,6 +8,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use mosec_shm_ring::system::host::Access;
 use anyhow::Context as _;
 
 /// Directory for semaphores and for the shared memory of libraries. They accept no other one.
@@ -15,18 +16,6 @@ pub(super) const SHARED_MEMORY: &str = "/dev/shm";
 /// CUDA opens devices for writing, and fails if it cannot name its threads in `/proc`.
 const KERNEL_FILES: [&str; 2] = ["/dev", "/proc"];
 
-/// The use of a path that a rule allows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Access {
-    /// Connect to sockets.
-    Connect,
-    /// Also read and run files.
-    Read,
-    /// Also write to existing files.
-    Change,
-    /// Also create, rename and remove files.
-    Write,
-}
 
 /// The paths that are the same for all pipelines. They contain no links.
 #[derive(Debug)]

@@ -11,6 +11,7 @@ use std::time::UNIX_EPOCH;
 
 use mosec_bundle::format_size;
 use mosec_files::durable::parent;
+use mosec_shm_ring::system::host;
 
 use super::uploaded::{RESERVED_BYTES, VERIFIED_TIME};
 use crate::code::space;
@@ -20,8 +21,7 @@ const STEP_BYTES: u64 = 32 << 20;
 
 /// Part of the name of each copy. Copies are not synced to the disk, so those of an earlier boot may be incomplete.
 pub(super) static BOOT: LazyLock<String> = LazyLock::new(|| {
-    let id = fs::read_to_string("/proc/sys/kernel/random/boot_id");
-    id.unwrap_or_else(|_| rand::random::<u64>().to_string())
+host::boot_id().unwrap_or_else(|| rand::random::<u64>().to_string())
 });
 
 /// The content of a view that a copy gets.
@@ -102,13 +102,9 @@ impl Originals {
                 symlink(fs::read_link(from)?, to)?;
             } else if found.is_file() {
                 let source = File::open(from)?;
-                let mut target = File::options()
-                    .write(true)
-                    .create_new(true)
-                    .mode(found.mode())
-                    .open(to)?;
                 // A clone shares the blocks of the original until one of them changes, so it needs no space.
-                let is_cloned = rustix::fs::ioctl_ficlone(&target, &source).is_ok();
+                let is_cloned = host::clone_file(&source, &to, found.mode())?;
+                let mut target = File::options().read(true).write(!is_cloned).create_new(!is_cloned).mode(found.mode()).open(to)?;
                 for _ in 0..if is_cloned {
                     0
                 } else {

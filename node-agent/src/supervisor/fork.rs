@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use mosec_shm_ring::Readable;
+use mosec_shm_ring::system::{host, is_portable};
 use mosec_types::resources::VISIBLE_DEVICES;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{Pid, PidfdFlags, Signal, getpid, pidfd_open, pidfd_send_signal};
+use rustix::process::{Pid, getpid};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
@@ -123,8 +124,7 @@ impl Fork {
     }
 
     pub(super) fn kill(&self) {
-        // This fails if the process has already ended.
-        let _ = pidfd_send_signal(&self.pidfd, Signal::KILL);
+host::kill_pidfd(&self.pidfd);
     }
 
     fn has_ended(&self) -> io::Result<bool> {
@@ -135,7 +135,10 @@ impl Fork {
 
 /// Returns the reason if this host cannot watch forks.
 pub(super) fn check_support() -> Result<(), String> {
-    pidfd_open(getpid(), PidfdFlags::empty()).map(drop).map_err(|error| {
+    if is_portable() {
+        return Err("`preload` is unavailable on macOS, whose libraries do not survive a fork".into());
+    }
+    host::open_pidfd(getpid()).map(drop).map_err(|error| {
         format!("cannot call pidfd_open ({error}): use Linux 5.3 or later, and allow the call in the container")
     })
 }
@@ -148,18 +151,13 @@ pub(super) fn open_child(pid: u32, parent: u32) -> io::Result<OwnedFd> {
         .ok()
         .and_then(Pid::from_raw)
         .ok_or(io::ErrorKind::InvalidData)?;
-    let pidfd = pidfd_open(id, PidfdFlags::empty())?;
-    if !read_status(pid).contains(&format!("\nPPid:\t{parent}\n")) {
+    let pidfd = host::open_pidfd(id)?;
+if host::process(id).is_none_or(|child| child.parent.cast_unsigned() != parent) {
         return Err(io::Error::other(format!(
             "process {pid} is no child of the template"
         )));
     }
     Ok(pidfd)
-}
-
-/// Returns `/proc/PID/status`, or an empty text if the process has ended.
-pub(super) fn read_status(pid: u32) -> String {
-    String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/status")).unwrap_or_default()).into_owned()
 }
 
 #[cfg(test)]

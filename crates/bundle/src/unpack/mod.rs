@@ -31,6 +31,8 @@ pub enum UnpackError {
     Read(#[source] io::Error),
     #[error("cannot write {}", path.display())]
     Write { path: PathBuf, source: io::Error },
+    #[error("this file system takes {name:?} for another name in its directory, for example by ignoring case: rename one")]
+    SameName { name: PathBuf },
     #[error("the bundle is invalid: the path {path:?} is outside the directory")]
     Outside { path: String },
     #[error("the bundle is invalid: {path:?} occurs twice, or its parent is not a directory of the bundle")]
@@ -151,7 +153,7 @@ impl Unpacker {
         let mut options = OpenOptions::new();
         options.write(true).create_new(true);
         options.mode(if executable { 0o755 } else { 0o644 });
-        let failed = |source| write_error(&full, source);
+        let failed = |source| create_error(&full, source);
         let mut file = options.open(&full).map_err(failed)?;
         io::copy(content, &mut file).map_err(failed)?;
         file.sync_all().map_err(failed)
@@ -161,7 +163,7 @@ impl Unpacker {
         links::check(&self.links)?;
         for (link, target) in &self.links {
             let full = self.root.join(link);
-            std::os::unix::fs::symlink(target, &full).map_err(|source| write_error(&full, source))?;
+            std::os::unix::fs::symlink(target, &full).map_err(|source| create_error(&full, source))?;
         }
         Ok(())
     }
@@ -189,11 +191,19 @@ fn normalize(path: &Path) -> Option<PathBuf> {
 
 fn create_dir(path: &Path) -> Result<(), UnpackError> {
     let created = DirBuilder::new().mode(0o755).create(path);
-    created.map_err(|source| write_error(path, source))
+    created.map_err(|source| create_error(path, source))
 }
 
 fn sync_dir(dir: &Path) -> Result<(), UnpackError> {
     durable::sync(dir).map_err(|source| write_error(dir, source))
+}
+
+/// The directory is new, and no path occurs twice. So an existing entry has another spelling.
+fn create_error(path: &Path, source: io::Error) -> UnpackError {
+    match (source.kind(), path.file_name()) {
+        (io::ErrorKind::AlreadyExists, Some(name)) => UnpackError::SameName { name: name.into() },
+        _ => write_error(path, source),
+    }
 }
 
 fn write_error(path: &Path, source: io::Error) -> UnpackError {

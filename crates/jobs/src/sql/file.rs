@@ -7,28 +7,27 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use mosec_files::durable;
-use nix::libc::O_PATH;
+use mosec_wire::system::host;
 use parking_lot::Mutex;
 
 use crate::error::{Error, Result};
 
-/// The file that the first connection has opened. It stays open, so that no other file gets its number.
+/// The file that the first connection has opened, and the reservation of its number.
 #[derive(Clone, Default)]
-pub(super) struct FirstFile(Arc<OnceLock<File>>);
+pub(super) struct FirstFile(Arc<OnceLock<(Metadata, Option<File>)>>);
 
 impl FirstFile {
     /// Creates the file in the first call. Later calls fail if the path leads to another one, because SQLite would
     /// write jobs to a deleted file, or apply its log to the wrong one.
     pub(super) fn check(&self, path: &Path) -> Result<()> {
         let shown = path.display();
-        let Some(first) = self.0.get() else {
+        let Some((first, _)) = self.0.get() else {
             let file = create_private(path)
                 .map_err(|error| Error::unavailable(format!("cannot create {shown}: {error}")))?;
             self.0.get_or_init(|| file);
             return Ok(());
         };
-        let number = |file: io::Result<Metadata>| file.ok().map(|file| (file.dev(), file.ino()));
-        if number(first.metadata()) == number(path.metadata()) {
+if path.metadata().is_ok_and(|now| (now.dev(), now.ino()) == (first.dev(), first.ino())) {
             return Ok(());
         }
         Err(Error::unavailable(format!(
@@ -38,7 +37,7 @@ impl FirstFile {
 }
 
 /// Creates the file if it is missing. SQLite gives its other files the same mode.
-fn create_private(path: &Path) -> io::Result<File> {
+fn create_private(path: &Path) -> io::Result<(Metadata, Option<File>)> {
     // Closing a file releases all locks of this process on it, so no other thread may connect before that.
     static CREATING: Mutex<()> = Mutex::new(());
     let _creating = CREATING.lock();
@@ -56,6 +55,6 @@ fn create_private(path: &Path) -> io::Result<File> {
             .open(path)?;
         durable::sync(durable::parent(path))?;
     }
-    // With this flag, closing it releases no locks.
-    OpenOptions::new().read(true).custom_flags(O_PATH).open(path)
+let reservation = host::reserve_inode(path)?;
+Ok((path.metadata()?, reservation))
 }

@@ -18,9 +18,9 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL: Duration = Duration::from_millis(1);
 /// After this time, a busy writer leaves a gap for them.
 const TURN: Duration = Duration::from_millis(100);
-/// With less than `FULL`, a power failure could undo a commit.
+/// With less than `FULL`, or without `fullfsync` on macOS, a power failure could undo a commit.
 const SETTINGS: &str = "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; PRAGMA temp_store = MEMORY;
-    PRAGMA journal_size_limit = 16777216";
+    PRAGMA journal_size_limit = 16777216; PRAGMA fullfsync = ON";
 /// Longer statements have many rows of parameters, and rarely repeat.
 const MAX_CACHED_LENGTH: usize = 2048;
 

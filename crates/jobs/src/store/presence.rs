@@ -4,13 +4,10 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-use nix::errno::Errno;
-use nix::fcntl::{FcntlArg, fcntl};
-use nix::libc;
+use mosec_wire::system::host;
 
 pub(super) struct Presence(File);
 
@@ -24,26 +21,14 @@ impl Presence {
             .create(true)
             .mode(store.metadata()?.mode())
             .open(path)?;
-        match fcntl(file.as_raw_fd(), FcntlArg::F_OFD_SETLK(&byte(runner))) {
-            Ok(_) => Ok(Some(Self(file))),
-            Err(Errno::EINVAL) => Ok(None),
-            Err(error) => Err(error.into()),
+        match host::lock_byte(&file, runner) {
+            Ok(()) => Ok(Some(Self(file))),
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(None),
+            Err(error) => Err(error),
         }
     }
 
     pub(super) fn has_exited(&self, runner: i64) -> bool {
-        let mut lock = byte(runner);
-        fcntl(self.0.as_raw_fd(), FcntlArg::F_OFD_GETLK(&mut lock)).is_ok()
-            && i32::from(lock.l_type) == libc::F_UNLCK
-    }
-}
-
-fn byte(offset: i64) -> libc::flock {
-    libc::flock {
-        l_type: libc::F_WRLCK as i16,
-        l_whence: libc::SEEK_SET as i16,
-        l_start: offset,
-        l_len: 1,
-        l_pid: 0,
+        host::is_unlocked(&self.0, runner)
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 
-use nix::sys::statvfs::statvfs;
+use rustix::fs::statvfs;
 
 use super::{PAGE_BYTES, kept};
 use crate::counters::{self, Counter};
@@ -94,5 +94,5 @@ async fn free_on_disk(path: Option<PathBuf>) -> Result<Option<u64>> {
     };
     let disk = blocking(move || statvfs(&path).map_err(Error::unavailable)).await?;
     // Some file systems report no size.
-    Ok((disk.blocks() > 0).then(|| disk.blocks_available().saturating_mul(disk.fragment_size())))
+    Ok((disk.f_blocks > 0).then(|| disk.f_bavail.saturating_mul(disk.f_frsize)))
 }

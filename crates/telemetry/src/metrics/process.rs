@@ -1,9 +1,12 @@
 //! Metrics that every process has: its version and its resource usage.
 
+use std::sync::OnceLock;
+
 use prometheus::core::{Collector, Desc};
-use prometheus::process_collector::ProcessCollector;
-use prometheus::proto::{Counter, MetricFamily};
-use prometheus::{IntGauge, Opts};
+use mosec_wire::system::host;
+use prometheus::proto::MetricFamily;
+use prometheus::{Counter, IntGauge, Opts};
+use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::metrics::certificate::describe_identity;
@@ -20,29 +23,48 @@ pub fn register_process(metrics: &MetricsRegistry, process: &str) -> prometheus:
     .const_label("version", env!("CARGO_PKG_VERSION"))
     .const_label("process", process);
     metrics.add(Kind::Gauge, IntGauge::with_opts(build)?)?.set(1);
-    metrics.add_mixed(kind_of, ProcessMetrics(ProcessCollector::for_self()))
+    let cpu = Counter::new(CPU_SECONDS, "Total user and system CPU time spent in seconds.")?;
+    let gauges = GAUGES.into_iter().map(|(name, help)| IntGauge::new(name, help));
+    let gauges = gauges.collect::<Result<_, _>>()?;
+    metrics.add_mixed(kind_of, ProcessMetrics { cpu, gauges })
 }
 
 const CPU_SECONDS: &str = "process_cpu_seconds_total";
+const GAUGES: [(&str, &str); 6] = [
+    ("process_open_fds", "Number of open file descriptors."),
+    ("process_max_fds", "Maximum number of open file descriptors."),
+    ("process_virtual_memory_bytes", "Virtual memory size in bytes."),
+    ("process_resident_memory_bytes", "Resident memory size in bytes."),
+    ("process_start_time_seconds", "Start time of the process since unix epoch in seconds."),
+    ("process_threads", "Number of OS threads in the process."),
+];
 
-/// Reports the metrics of `ProcessCollector`, but with fractions of CPU seconds.
-///
-/// With whole seconds, `rate` would show spikes for processes that are mostly idle.
-struct ProcessMetrics(ProcessCollector);
+/// Replaces the collector of the `prometheus` crate, which needs Linux, and counts only whole CPU seconds.
+struct ProcessMetrics {
+    cpu: Counter,
+    gauges: Vec<IntGauge>,
+}
 
 impl Collector for ProcessMetrics {
     fn desc(&self) -> Vec<&Desc> {
-        self.0.desc()
+        let gauges = self.gauges.iter().flat_map(Collector::desc);
+        self.cpu.desc().into_iter().chain(gauges).collect()
     }
 
     fn collect(&self) -> Vec<MetricFamily> {
-        let mut families = self.0.collect();
-        let cpu = families.iter_mut().find(|family| family.name() == CPU_SECONDS);
-        let metric = cpu.and_then(|family| family.mut_metric().first_mut());
-        if let Some(metric) = metric {
-            let mut counter = Counter::default();
-            counter.set_value(cpu_seconds());
-            metric.set_counter(counter);
+        let mut families = self.cpu.collect();
+        let mut seconds = prometheus::proto::Counter::default();
+        seconds.set_value(cpu_seconds());
+        families[0].mut_metric()[0].set_counter(seconds);
+        let Some(own) = host::own_usage() else { return families };
+        let max_files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        // The kernel derives the start from the clock, whose corrections must not look like restarts.
+        static STARTED_AT: OnceLock<u64> = OnceLock::new();
+        let started_at = *STARTED_AT.get_or_init(|| own.started_at);
+        let values = [own.open_files, max_files, own.virtual_bytes, own.resident_bytes, started_at, own.threads];
+        for (gauge, value) in self.gauges.iter().zip(values) {
+            gauge.set(value.try_into().unwrap_or(i64::MAX));
+            families.extend(gauge.collect());
         }
         families
     }

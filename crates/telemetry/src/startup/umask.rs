@@ -14,7 +14,7 @@ static ORIGINAL: OnceLock<u32> = OnceLock::new();
 pub fn keep_files_private() {
     let previous = rustix::process::umask(Mode::RWXG | Mode::RWXO);
     // `set` only stores the first value, so a second call does not overwrite the original umask.
-    let _ = ORIGINAL.set(previous.bits());
+    let _ = ORIGINAL.set(previous.bits() as _);
 }
 
 /// Returns the umask that the process had before [`keep_files_private`], for child processes that run users' code.

@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use mosec_shm_ring::system::host;
+
 use super::policy::Memory;
 use crate::host::cgroup::V2;
 
@@ -17,7 +19,7 @@ pub(super) struct Container(Vec<PathBuf>);
 impl Container {
     pub(super) fn own() -> Option<Self> {
         let root = std::env::var_os(ROOT_VARIABLE).unwrap_or_else(|| V2.root.into());
-        Self::find(Path::new(&root), &fs::read_to_string("/proc/self/cgroup").ok()?)
+        Self::find(Path::new(&root), &host::read_proc("self/cgroup").ok()?)
     }
 
     /// `cgroups`: the content of `/proc/PID/cgroup`.
@@ -34,7 +36,7 @@ impl Container {
     pub(super) fn read(&self) -> Option<Memory> {
         let mut memory = self.0.iter().find_map(|dir| read_memory(dir))?;
         memory.free += free_swap(&self.0[0], || {
-            fs::read_to_string("/proc/meminfo").unwrap_or_default()
+            host::read_proc("meminfo").unwrap_or_default()
         });
         Some(memory)
     }

@@ -11,6 +11,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use mosec_shm_ring::Family;
+use mosec_shm_ring::system::host::{bytes_after, read_proc};
 use mosec_types::{WorkerState, WorkerStatus};
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -19,7 +20,7 @@ use tokio::sync::watch;
 use self::container::Container;
 pub(crate) use self::policy::Rank;
 use self::policy::{MAX_INTERVAL, MIN_INTERVAL, Memory, ProcessSize, Trend, WorkerSize};
-use super::usage::{bytes_after, private_bytes};
+use super::usage::private_bytes;
 
 /// The other workers continue when half of the victim's memory is free, or this much.
 const ENOUGH_BYTES: u64 = 256 << 20;
@@ -68,7 +69,7 @@ impl MemoryGuard {
         let worker = Arc::new(GuardedWorker {
             pid,
             family,
-            inherited_bytes: private_bytes(&read_proc(pid, "status")),
+            inherited_bytes: private_bytes(pid),
             kill_reason: OnceLock::new(),
             rank: Mutex::new(Rank::Worker),
         });
@@ -122,9 +123,10 @@ impl MemoryGuard {
     }
 
     fn measure(&self, worker: &GuardedWorker) -> WorkerSize {
+let mappings = |pid: Pid| read_proc(&format!("{}/smaps_rollup", pid.as_raw_pid())).unwrap_or_default();
         let read = |pid: Pid| ProcessSize {
-            bytes: private_bytes(&read_proc(pid.as_raw_pid(), "status")),
-            unshared_bytes: bytes_after("Private_Dirty:", &read_proc(pid.as_raw_pid(), "smaps_rollup")),
+            bytes: private_bytes(pid.as_raw_pid().cast_unsigned()),
+            unshared_bytes: bytes_after("Private_Dirty:", &mappings(pid)),
         };
         let processes = Vec::from_iter(worker.family.pids().into_iter().map(read));
         let status = self.status.borrow();
@@ -139,11 +141,6 @@ impl MemoryGuard {
             *worker.rank.lock(),
         )
     }
-}
-
-/// Returns nothing if the process has ended.
-fn read_proc(pid: impl std::fmt::Display, file: &str) -> String {
-    std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default()
 }
 
 impl GuardedWorker {

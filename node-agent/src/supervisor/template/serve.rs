@@ -18,7 +18,7 @@ use super::socket::{Message, Socket};
 use crate::host::memory_guard::Rank;
 use crate::host::usage::private_bytes;
 use crate::logs::LogCapture;
-use crate::supervisor::fork::{Reply, Request, Template, Variables, gpu_variables, open_child, read_status};
+use crate::supervisor::fork::{Reply, Request, Template, Variables, gpu_variables, open_child};
 use crate::supervisor::inputs::Inputs;
 use crate::supervisor::process::Process;
 use crate::supervisor::replica::Replica;
@@ -65,7 +65,7 @@ impl TemplateProcess {
         let template = Template {
             inputs: self.inputs.clone(),
             pid,
-            bytes: private_bytes(&read_status(pid)),
+            bytes: private_bytes(pid),
             gpu_variables: self.gpu_variables.clone(),
             requests,
             _in_use: in_use,

@@ -10,6 +10,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use libc::{c_long, syscall};
+use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
 /// Header for `capset`: version 3 of the interface, and the calling thread.
 const CAPABILITY_HEADER: [u32; 2] = [0x2008_0522, 0];
@@ -41,4 +42,9 @@ pub fn confine(command: &mut Command, ruleset: Arc<OwnedFd>) {
     };
     // SAFETY: the closure only makes system calls. It takes no lock and allocates nothing, so it may run after `fork`.
     unsafe { command.pre_exec(restrict) };
+}
+
+/// Disables core dumps of this process, whatever its resource limits are.
+pub fn disable_core_dumps() -> io::Result<()> {
+    Ok(set_dumpable_behavior(DumpableBehavior::NotDumpable)?)
 }

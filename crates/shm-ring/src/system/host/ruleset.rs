@@ -10,11 +10,9 @@ use landlock::{
 };
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 
-use super::rules::Access;
+use super::values::Access;
+use crate::system::is_portable;
 
-/// Explains [`is_supported`].
-pub(super) const NEEDS: &str = "this needs Linux 5.19 or later with `landlock` in /sys/kernel/security/lsm, and in a \
-                                container a seccomp profile that allows Landlock";
 /// The newest version of Landlock whose rights the rules consider. Older kernels enforce those that they know.
 const VERSION: ABI = ABI::V9;
 
@@ -28,12 +26,12 @@ fn can_restrict(right: AccessFs) -> bool {
 
 /// Returns whether the kernel can isolate pipelines. The first version of Landlock cannot, because it forbids all renames
 /// between directories, which installers and downloads need.
-pub(super) fn is_supported() -> bool {
-    can_restrict(AccessFs::Refer)
+pub fn can_isolate() -> bool {
+!is_portable() &&     can_restrict(AccessFs::Refer)
 }
 
 /// Returns the actions that only a newer kernel prevents.
-pub(super) fn gaps() -> impl Iterator<Item = &'static str> {
+pub fn isolation_gaps() -> impl Iterator<Item = &'static str> {
     [
         (
             can_restrict(AccessFs::Truncate),
@@ -53,7 +51,7 @@ pub(super) fn gaps() -> impl Iterator<Item = &'static str> {
 }
 
 /// Returns a ruleset that allows only `rules`. Paths that no longer exist or that contain a link are left out. Blocks.
-pub(super) fn create_ruleset(rules: &[(PathBuf, Access)]) -> io::Result<OwnedFd> {
+pub fn create_ruleset(rules: &[(PathBuf, Access)]) -> io::Result<OwnedFd> {
     // Names stay visible, because programs list `/` and other parents of hidden paths.
     let handled = AccessFs::from_all(VERSION) & !(AccessFs::ReadDir | AccessFs::IoctlDev);
     let ruleset = Ruleset::default()
@@ -83,5 +81,5 @@ pub(super) fn create_ruleset(rules: &[(PathBuf, Access)]) -> io::Result<OwnedFd>
             Err(error) => tracing::debug!(path = %path.display(), %error, "cannot allow a path for workers"),
         }
     }
-    Option::from(ruleset).ok_or_else(|| io::Error::other(NEEDS))
+    Option::from(ruleset).ok_or_else(|| io::Error::other("the kernel has no Landlock"))
 }
