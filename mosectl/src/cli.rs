@@ -146,6 +146,10 @@ fn run(command: Command) -> Result {
     if writes_keys_or_state {
         mosec_telemetry::keep_files_private();
     }
+    // The default of macOS is too low even for the connections of a client.
+    if mosec_wire::system::is_portable() {
+        mosec_telemetry::raise_open_file_limit();
+    }
     match command {
         Command::Up(args) => up::run(args),
         Command::Deploy(args) => block_on(deploy::run(args)),

@@ -4,7 +4,13 @@ use crate::workspace::source_files;
 
 const MODULE: &str = "crates/shm-ring/src/system/";
 /// The compiler for macOS finds the missing functions, but accepts these.
-const WORDS: [&str; 5] = ["target_os", "target_vendor", "consts::OS", "\"/proc/", "(\"/proc\""];
+const WORDS: [&str; 5] = [
+    "target_os",
+    "target_vendor",
+    "consts::OS",
+    "\"/proc/",
+    "(\"/proc\"",
+];
 
 #[test]
 fn only_one_module_depends_on_the_system() -> anyhow::Result<()> {
@@ -16,9 +22,18 @@ fn only_one_module_depends_on_the_system() -> anyhow::Result<()> {
             continue;
         }
         let text = std::fs::read_to_string(&file)?;
-        let source = text.lines().take_while(|line| *line != "mod tests {");
-        let has_word = |line: &&str| !line.contains("all(test,") && WORDS.iter().any(|word| line.contains(word));
-        found.extend(source.filter(has_word).map(|line| format!("{path}: {}", line.trim())));
+        let before_tests = text
+            .split_once("\nmod tests {")
+            .and_then(|(start, _)| start.rsplit_once("\n\n"));
+        let source = before_tests
+            .map_or(text.as_str(), |(source, _attributes)| source)
+            .lines();
+        let has_word = |line: &&str| WORDS.iter().any(|word| line.contains(word));
+        found.extend(
+            source
+                .filter(has_word)
+                .map(|line| format!("{path}: {}", line.trim())),
+        );
     }
     assert!(found.is_empty(), "move this to {MODULE}: {found:#?}");
     Ok(())

@@ -42,6 +42,7 @@ mod security;
 mod skip;
 mod soak;
 mod streams;
+mod unavailable_features;
 mod unreachable_nodes;
 mod updates;
 mod worker_replacement;

@@ -44,7 +44,14 @@ async fn workers_get_only_the_documented_variables_of_their_agent() -> anyhow::R
     ] {
         assert_eq!(variables.get(name).map(String::as_str), Some(value), "{name}");
     }
-    let leaked = variables.iter().filter(|(name, value)| {
+    let expected = match mosec_wire::system::is_portable() {
+        true => &["MOSEC_INTERNAL_MARK", "MOSEC_TEST_PORTABLE"][..],
+        false => &[],
+    };
+    let others = variables
+        .iter()
+        .filter(|(name, _)| !expected.contains(&name.as_str()));
+    let leaked = others.filter(|(name, value)| {
         // The agent inherits the variables that Cargo sets for this process, but workers must not get them.
         name.starts_with("MOSEC_") || name.starts_with("CARGO") || *value == "secret"
     });

@@ -5,10 +5,12 @@
 //! enforced since 2.4.25, and shows in `/proc/PID/limits`. On macOS, or if the host forbids this, a variable is the mark.
 
 use std::collections::HashSet;
-use std::time::{Duration, Instant};
 use std::io;
+use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, getpgrp, getpid, kill_process, kill_process_group, test_kill_process_group};
+use rustix::process::{
+    Pid, Signal, getpgrp, getpid, kill_process, kill_process_group, test_kill_process_group,
+};
 
 use crate::system::host::{self, Process};
 use crate::system::is_portable;
@@ -41,7 +43,7 @@ impl Family {
 
     /// Returns whether workers need [`Self::VARIABLE`], as on macOS and under gVisor.
     pub fn needs_variable() -> bool {
-!host::can_mark()
+        !host::can_mark()
     }
 
     /// Adds the processes that have started with this value of [`Self::VARIABLE`].
@@ -66,9 +68,11 @@ impl Family {
     ///
     /// Returns an error if the hard limit is not `unlimited`, or if the system forbids the call.
     pub fn mark(&mut self, random: u64) -> io::Result<()> {
-if is_portable() { return Ok(()); }
+        if is_portable() {
+            return Ok(());
+        }
         let mark = MARK_BIT | (random & (MARK_BIT - 1) & !PID_MASK) | pid_bits(self.worker);
-host::set_mark(self.worker, mark)?;
+        host::set_mark(self.worker, mark)?;
         self.mark = Some(mark);
         Ok(())
     }
@@ -93,7 +97,9 @@ host::set_mark(self.worker, mark)?;
     /// Servers such as Gunicorn and vLLM stop their children in order. In the first quarter of `grace`, a process therefore
     /// gets the signal only if its parent has ended.
     pub fn stop(self, grace: Duration) -> usize {
-if host::process(getpid()).is_none() { self.stop_group(grace); }
+        if host::process(getpid()).is_none() {
+            self.stop_group(grace);
+        }
         let all_at = Instant::now() + grace / 4;
         let mut signalled = HashSet::new();
         let has_ended = self.wait(grace, |members| {
@@ -185,7 +191,9 @@ if host::process(getpid()).is_none() { self.stop_group(grace); }
         let is_member = |process: &Process| {
             process.group == self.worker.as_raw_pid()
                 || (self.mark.is_some() && host::mark_of(process.pid) == self.mark)
-                || variable.as_ref().is_some_and(|it| host::has_variable(process.pid, it))
+                || variable
+                    .as_ref()
+                    .is_some_and(|it| host::has_variable(process.pid, it))
         };
         let all = host::pids().into_iter().filter_map(host::process);
         Vec::from_iter(all.filter(|it| it.pid != own && !it.has_ended && is_member(it)))
@@ -208,7 +216,7 @@ fn send(pid: Pid, signal: Signal) {
 }
 
 fn is_tracker(pid: Pid) -> bool {
-host::command_contains(pid, TRACKER_COMMAND)
+    host::command_contains(pid, TRACKER_COMMAND)
 }
 
 #[cfg(test)]
@@ -216,7 +224,7 @@ mod tests {
     use std::io::{BufRead as _, BufReader, Read as _, Write as _};
     use std::os::unix::process::CommandExt as _;
     use std::process::{Child, ChildStdout, Command, Stdio};
-use std::sync::atomic::{AtomicU64, Ordering};
+    use std::sync::atomic::{AtomicU64, Ordering};
 
     use super::*;
 
@@ -245,7 +253,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
     #[test]
     fn a_daemon_without_an_environment_gets_sigterm_and_other_families_do_not() {
-        check_daemon(r#"env -i setsid sh -c 'trap "echo stopped; exit" TERM; echo; while :; do sleep 1 & wait; done' &"#);
+        check_daemon(
+            r#"env -i setsid sh -c 'trap "echo stopped; exit" TERM; echo; while :; do sleep 1 & wait; done' &"#,
+        );
     }
 
     #[test]
@@ -272,8 +282,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
     #[test]
     fn processes_that_ignore_sigterm_are_killed() {
-        let (mut worker, family, mut output) =
-            start("trap '' TERM; setsid sleep 100 & echo; wait; echo survived");
+        let (mut worker, family, mut output) = start(
+            "trap '' TERM; python3 -uc 'import os, time; os.setsid(); print(); time.sleep(100)' & wait; echo survived",
+        );
         assert_eq!(family.stop(Duration::from_millis(50)), 0);
         assert_eq!(output.read_to_string(&mut String::new()).unwrap(), 0);
         worker.wait().unwrap();

@@ -22,8 +22,6 @@ mod arena;
 #[cfg(not(loom))]
 mod channel;
 #[cfg(not(loom))]
-mod confine;
-#[cfg(not(loom))]
 mod family;
 #[cfg(not(loom))]
 mod inherit;
@@ -47,7 +45,6 @@ pub use self::{
     },
     arena::{Arena, ArenaConfig, ArenaFull, ArenaStats, Extent, Slice},
     channel::{METRICS_SOCKET_VARIABLE, SOCKET_DIR_VARIABLE, control::ControlError, readable::Readable},
-    confine::confine,
     family::Family,
     inherit::{inherit, inherit_nothing},
     segment::{OutOfBounds, SegmentError, ShmBackend, ShmConfig, remove_stale_segments},

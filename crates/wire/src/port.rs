@@ -51,7 +51,8 @@ impl Port {
             // second one fails in `listen`.
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
                 // On macOS, the option would also let 0.0.0.0 and 127.0.0.1 share a port, and one would hide the other.
-                if is_portable() && TcpStream::connect_timeout(&local_address(address), PROBE_TIMEOUT).is_ok() {
+                if is_portable() && TcpStream::connect_timeout(&local_address(address), PROBE_TIMEOUT).is_ok()
+                {
                     return Err(error);
                 }
                 socket.set_reuse_address(true)?;

@@ -132,7 +132,7 @@ fn remove_unused(parent: &Path) {
             continue;
         };
         let is_own = pid == std::process::id().to_string();
-let is_gone = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
+        let is_gone = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
         if is_own || host::read_proc(&format!("{pid}/stat")).is_err_and(is_gone) {
             // This fails while the cgroup contains processes.
             let _ = fs::remove_dir(entry.path());

@@ -30,7 +30,10 @@ pub fn capacity() -> Capacity {
 
 /// Returns the memory of this machine, or the limit of this process's cgroups if that is lower. Zero if it cannot be read.
 pub fn memory_bytes() -> usize {
-match is_portable() { true => host::physical_bytes(), false => read_memory_bytes(Path::new("/")), }
+    match is_portable() {
+        true => host::physical_bytes(),
+        false => read_memory_bytes(Path::new("/")),
+    }
 }
 
 /// Like [`memory_bytes`], but reads the files below `root`.

@@ -102,7 +102,9 @@ fn read_totals(groups: &BTreeSet<u32>) -> BTreeMap<u32, Total> {
     for process in host::pids().into_iter().filter_map(host::process) {
         let group = process.group.cast_unsigned();
         // A process may end at any time.
-        if groups.contains(&group) && let Some(usage) = host::usage(process.pid) {
+        if groups.contains(&group)
+            && let Some(usage) = host::usage(process.pid)
+        {
             let total: &mut Total = totals.entry(group).or_default();
             total.cpu_ticks += usage.cpu_ticks;
             total.memory_bytes += usage.private_bytes;

@@ -17,9 +17,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use mosec_types::PipelineName;
 use mosec_shm_ring::system::host::{self, Access};
 use mosec_shm_ring::system::is_portable;
+use mosec_types::PipelineName;
 use tokio::process::Command;
 
 use self::home::Homes;
@@ -51,7 +51,8 @@ const SYSTEMD: &str = "/run/systemd/system";
 /// Explains why a host cannot isolate.
 const NEEDS: &str = "this needs Linux 5.19 or later with `landlock` in /sys/kernel/security/lsm, and in a \
                      container a seccomp profile that allows Landlock";
-const NEEDS_LINUX: &str = "isolation is unavailable on macOS, so run this agent on Linux, or with --isolation off";
+const NEEDS_LINUX: &str =
+    "isolation is unavailable on macOS, so run this agent on Linux, or with --isolation off";
 /// Explains the limits of an isolated process.
 pub(crate) const HINT: &str = "this node isolates pipelines: write to $HOME, $TMPDIR or the uploaded directory, or \
                                allow another directory with --worker-write of the agent";

@@ -8,14 +8,13 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use mosec_shm_ring::system::host::Access;
 use anyhow::Context as _;
+use mosec_shm_ring::system::host::Access;
 
 /// Directory for semaphores and for the shared memory of libraries. They accept no other one.
 pub(super) const SHARED_MEMORY: &str = "/dev/shm";
 /// CUDA opens devices for writing, and fails if it cannot name its threads in `/proc`.
 const KERNEL_FILES: [&str; 2] = ["/dev", "/proc"];
-
 
 /// The paths that are the same for all pipelines. They contain no links.
 #[derive(Debug)]

@@ -20,9 +20,8 @@ use crate::code::space;
 const STEP_BYTES: u64 = 32 << 20;
 
 /// Part of the name of each copy. Copies are not synced to the disk, so those of an earlier boot may be incomplete.
-pub(super) static BOOT: LazyLock<String> = LazyLock::new(|| {
-host::boot_id().unwrap_or_else(|| rand::random::<u64>().to_string())
-});
+pub(super) static BOOT: LazyLock<String> =
+    LazyLock::new(|| host::boot_id().unwrap_or_else(|| rand::random::<u64>().to_string()));
 
 /// The content of a view that a copy gets.
 pub(super) struct Originals {
@@ -104,7 +103,12 @@ impl Originals {
                 let source = File::open(from)?;
                 // A clone shares the blocks of the original until one of them changes, so it needs no space.
                 let is_cloned = host::clone_file(&source, &to, found.mode())?;
-                let mut target = File::options().read(true).write(!is_cloned).create_new(!is_cloned).mode(found.mode()).open(to)?;
+                let mut target = File::options()
+                    .read(true)
+                    .write(!is_cloned)
+                    .create_new(!is_cloned)
+                    .mode(found.mode())
+                    .open(to)?;
                 for _ in 0..if is_cloned {
                     0
                 } else {

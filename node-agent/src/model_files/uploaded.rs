@@ -172,12 +172,21 @@ fn link_missing(list: FileList, root: &Path, blobs: &Path) -> io::Result<(Vec<Li
         fs::create_dir_all(&dir)?;
         File::open(dir)?.set_modified(UNIX_EPOCH + VERIFIED_TIME)?;
     }
+    let mut by_inode = BTreeMap::new();
     for file in list.files {
         let path = root.join(&file.path);
         while !path.try_exists()? {
             link(&file, &path, blobs)?;
         }
         let found = fs::metadata(&path)?;
+        // The second download would overwrite the blob of the first, which other pipelines may share.
+        let first = by_inode.entry(found.ino()).or_insert_with(|| file.clone());
+        if first.parts != file.parts {
+            return Err(io::Error::other(format!(
+                "{:?} and {:?} are one file here, for example because case is ignored: rename one",
+                first.path, file.path
+            )));
+        }
         if !is_verified(&found, file.size, mode_of(&file)) {
             needed.insert(found.ino(), file.size.saturating_sub(found.len()));
             missing.push(file);
@@ -222,4 +231,33 @@ fn mode_of(file: &ListedFile) -> u32 {
 fn is_verified(found: &fs::Metadata, size: u64, mode: u32) -> bool {
     (found.len(), found.modified().ok(), found.mode() & 0o777)
         == (size, Some(UNIX_EPOCH + VERIFIED_TIME), mode)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_names_of_one_file_cannot_have_different_contents() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("a")).unwrap();
+        // This fails if the file system really ignores case.
+        let _ = std::os::unix::fs::symlink("a", dir.path().join("A"));
+        let link_with = |second: &str| {
+            let files = [("a/x", "1"), ("A/x", second)].map(|(path, content)| ListedFile {
+                path: path.into(),
+                size: 1,
+                parts: vec![id_of(content.as_bytes())],
+                is_executable: false,
+            });
+            let list = FileList {
+                files: files.into(),
+                empty_dirs: Vec::new(),
+            };
+            link_missing(list, dir.path(), &dir.path().join("blobs"))
+        };
+        link_with("1").unwrap();
+        let error = link_with("2").unwrap_err().to_string();
+        assert!(error.starts_with(r#""a/x" and "A/x" are one file"#), "{error}");
+    }
 }

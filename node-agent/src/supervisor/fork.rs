@@ -124,7 +124,7 @@ impl Fork {
     }
 
     pub(super) fn kill(&self) {
-host::kill_pidfd(&self.pidfd);
+        host::kill_pidfd(&self.pidfd);
     }
 
     fn has_ended(&self) -> io::Result<bool> {
@@ -139,7 +139,9 @@ pub(super) fn check_support() -> Result<(), String> {
         return Err("`preload` is unavailable on macOS, whose libraries do not survive a fork".into());
     }
     host::open_pidfd(getpid()).map(drop).map_err(|error| {
-        format!("cannot call pidfd_open ({error}): use Linux 5.3 or later, and allow the call in the container")
+        format!(
+            "cannot call pidfd_open ({error}): use Linux 5.3 or later, and allow the call in the container"
+        )
     })
 }
 
@@ -152,7 +154,7 @@ pub(super) fn open_child(pid: u32, parent: u32) -> io::Result<OwnedFd> {
         .and_then(Pid::from_raw)
         .ok_or(io::ErrorKind::InvalidData)?;
     let pidfd = host::open_pidfd(id)?;
-if host::process(id).is_none_or(|child| child.parent.cast_unsigned() != parent) {
+    if host::process(id).is_none_or(|child| child.parent.cast_unsigned() != parent) {
         return Err(io::Error::other(format!(
             "process {pid} is no child of the template"
         )));

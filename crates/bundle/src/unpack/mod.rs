@@ -31,7 +31,9 @@ pub enum UnpackError {
     Read(#[source] io::Error),
     #[error("cannot write {}", path.display())]
     Write { path: PathBuf, source: io::Error },
-    #[error("this file system takes {name:?} for another name in its directory, for example by ignoring case: rename one")]
+    #[error(
+        "this file system takes {name:?} for another name in its directory, for example by ignoring case: rename one"
+    )]
     SameName { name: PathBuf },
     #[error("the bundle is invalid: the path {path:?} is outside the directory")]
     Outside { path: String },

@@ -27,7 +27,10 @@ impl FirstFile {
             self.0.get_or_init(|| file);
             return Ok(());
         };
-if path.metadata().is_ok_and(|now| (now.dev(), now.ino()) == (first.dev(), first.ino())) {
+        if path
+            .metadata()
+            .is_ok_and(|now| (now.dev(), now.ino()) == (first.dev(), first.ino()))
+        {
             return Ok(());
         }
         Err(Error::unavailable(format!(
@@ -55,6 +58,6 @@ fn create_private(path: &Path) -> io::Result<(Metadata, Option<File>)> {
             .open(path)?;
         durable::sync(durable::parent(path))?;
     }
-let reservation = host::reserve_inode(path)?;
-Ok((path.metadata()?, reservation))
+    let reservation = host::reserve_inode(path)?;
+    Ok((path.metadata()?, reservation))
 }

@@ -4,12 +4,14 @@
 
 pub(crate) mod clock;
 pub(crate) mod doorbell;
+pub mod host;
 pub(crate) mod memory;
+pub mod network;
 pub(crate) mod socket;
 
 use std::sync::LazyLock;
 
-pub use socket::{MAX_SOCKET_PATH_BYTES, imitate_small_buffer, open_without_links};
+pub use socket::{MAX_SOCKET_PATH_BYTES, NO_SIGNAL, imitate_small_buffer, open_without_links};
 
 /// With the value `1`, a debug build for Linux runs the portable code. All processes of a node must agree on this.
 pub const PORTABLE_VARIABLE: &str = "MOSEC_TEST_PORTABLE";

@@ -2,8 +2,8 @@
 
 use std::sync::OnceLock;
 
-use prometheus::core::{Collector, Desc};
 use mosec_wire::system::host;
+use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 use prometheus::{Counter, IntGauge, Opts};
 use rustix::process::{Resource, getrlimit};
@@ -35,7 +35,10 @@ const GAUGES: [(&str, &str); 6] = [
     ("process_max_fds", "Maximum number of open file descriptors."),
     ("process_virtual_memory_bytes", "Virtual memory size in bytes."),
     ("process_resident_memory_bytes", "Resident memory size in bytes."),
-    ("process_start_time_seconds", "Start time of the process since unix epoch in seconds."),
+    (
+        "process_start_time_seconds",
+        "Start time of the process since unix epoch in seconds.",
+    ),
     ("process_threads", "Number of OS threads in the process."),
 ];
 
@@ -56,12 +59,21 @@ impl Collector for ProcessMetrics {
         let mut seconds = prometheus::proto::Counter::default();
         seconds.set_value(cpu_seconds());
         families[0].mut_metric()[0].set_counter(seconds);
-        let Some(own) = host::own_usage() else { return families };
+        let Some(own) = host::own_usage() else {
+            return families;
+        };
         let max_files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         // The kernel derives the start from the clock, whose corrections must not look like restarts.
         static STARTED_AT: OnceLock<u64> = OnceLock::new();
         let started_at = *STARTED_AT.get_or_init(|| own.started_at);
-        let values = [own.open_files, max_files, own.virtual_bytes, own.resident_bytes, started_at, own.threads];
+        let values = [
+            own.open_files,
+            max_files,
+            own.virtual_bytes,
+            own.resident_bytes,
+            started_at,
+            own.threads,
+        ];
         for (gauge, value) in self.gauges.iter().zip(values) {
             gauge.set(value.try_into().unwrap_or(i64::MAX));
             families.extend(gauge.collect());

@@ -66,6 +66,9 @@ impl Program {
         };
         keep_files_private();
         init_logging(log_level(&args), LogFormat::default());
+        if mosec_wire::system::is_portable() {
+            super::open_files::raise_open_file_limit();
+        }
         if let Err(error) = survive_hangups() {
             tracing::warn!(%error, "cannot handle SIGHUP");
         }

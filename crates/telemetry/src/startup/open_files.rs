@@ -14,7 +14,7 @@ const OPEN_MAX: u64 = 10_240;
 pub fn raise_open_file_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     let current = limit.current.unwrap_or(u64::MAX);
-let highest = if is_portable() { OPEN_MAX } else { MAX_OPEN_FILES };
+    let highest = if is_portable() { OPEN_MAX } else { MAX_OPEN_FILES };
     let permitted = limit.maximum.unwrap_or(u64::MAX).min(highest);
     if current >= permitted {
         return current;

@@ -35,9 +35,7 @@ impl Container {
     /// Returns `None` if there is no limit. Limits can change while a container runs.
     pub(super) fn read(&self) -> Option<Memory> {
         let mut memory = self.0.iter().find_map(|dir| read_memory(dir))?;
-        memory.free += free_swap(&self.0[0], || {
-            host::read_proc("meminfo").unwrap_or_default()
-        });
+        memory.free += free_swap(&self.0[0], || host::read_proc("meminfo").unwrap_or_default());
         Some(memory)
     }
 }

@@ -123,7 +123,8 @@ impl MemoryGuard {
     }
 
     fn measure(&self, worker: &GuardedWorker) -> WorkerSize {
-let mappings = |pid: Pid| read_proc(&format!("{}/smaps_rollup", pid.as_raw_pid())).unwrap_or_default();
+        let mappings =
+            |pid: Pid| read_proc(&format!("{}/smaps_rollup", pid.as_raw_pid())).unwrap_or_default();
         let read = |pid: Pid| ProcessSize {
             bytes: private_bytes(pid.as_raw_pid().cast_unsigned()),
             unshared_bytes: bytes_after("Private_Dirty:", &mappings(pid)),

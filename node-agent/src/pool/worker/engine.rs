@@ -1,7 +1,7 @@
 //! Connects requests with an engine, which is an HTTP server of this node.
 
 use std::io;
-use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -72,7 +72,7 @@ impl Address {
         }
         let socket = open_without_links(path)?;
         Ok(Self {
-            text: format!("/proc/self/fd/{}", socket.as_raw_fd()),
+            text: mosec_shm_ring::system::host::descriptor_path(&socket),
             _socket: Some(socket),
             queue,
         })

@@ -7,7 +7,8 @@ use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd as _, OwnedFd};
 
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
+use mosec_shm_ring::system::NO_SIGNAL;
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, sendmsg};
 use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
@@ -78,7 +79,7 @@ impl Socket {
         let mut ancillary = SendAncillaryBuffer::new(&mut space);
         let data = [IoSlice::new(line.as_bytes())];
         let is_sent = ancillary.push(SendAncillaryMessage::ScmRights(&fds))
-            && sendmsg(self.stream.get_ref(), &data, &mut ancillary, SendFlags::NOSIGNAL)? == line.len();
+            && sendmsg(self.stream.get_ref(), &data, &mut ancillary, NO_SIGNAL)? == line.len();
         is_sent
             .then_some(())
             .ok_or_else(|| io::Error::other("the request for a fork is too large"))

@@ -7,7 +7,8 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use rustix::process::{
-    Pid, PidfdFlags, Resource, Rlimit, Signal, getpid, getrlimit, pidfd_open, pidfd_send_signal, prlimit, setrlimit,
+    Pid, PidfdFlags, Resource, Rlimit, Signal, getpid, getrlimit, pidfd_open, pidfd_send_signal, prlimit,
+    setrlimit,
 };
 
 use super::values::{OwnUsage, Process, TICKS_PER_SECOND, Usage, bytes_after};
@@ -35,9 +36,14 @@ pub fn own_usage() -> Option<OwnUsage> {
     let [stat, status, of_host] = ["self/stat", "self/status", "stat"]
         .map(|name| fs::read_to_string(format!("/proc/{name}")).unwrap_or_default());
     let number = |index| field(&stat, index)?.parse::<u64>().ok();
-    let booted_at = of_host.lines().find_map(|line| line.strip_prefix("btime ")?.parse::<u64>().ok());
+    let booted_at = of_host
+        .lines()
+        .find_map(|line| line.strip_prefix("btime ")?.parse::<u64>().ok());
     // Since Linux 6.2, the size of the directory is the number of its entries.
-    let size = fs::metadata("/proc/self/fd").ok().map(|dir| dir.len()).filter(|&size| size > 0);
+    let size = fs::metadata("/proc/self/fd")
+        .ok()
+        .map(|dir| dir.len())
+        .filter(|&size| size > 0);
     Some(OwnUsage {
         resident_bytes: bytes_after("VmRSS:", &status),
         virtual_bytes: number(20)?,
@@ -75,7 +81,9 @@ pub fn mark_of(pid: Pid) -> Option<u64> {
         return getrlimit(Resource::Locks).current;
     }
     let limits = read(pid, "limits");
-    let values = limits.lines().find_map(|line| line.strip_prefix("Max file locks"))?;
+    let values = limits
+        .lines()
+        .find_map(|line| line.strip_prefix("Max file locks"))?;
     values.split_whitespace().next()?.parse().ok()
 }
 
@@ -147,7 +155,9 @@ fn parse_process(pid: Pid, stat: &str) -> Option<Process> {
 }
 
 fn parse_ticks(stat: &str) -> Option<u64> {
-    (11..15).map(|index| field(stat, index)?.parse::<u64>().ok()).sum()
+    (11..15)
+        .map(|index| field(stat, index)?.parse::<u64>().ok())
+        .sum()
 }
 
 /// Returns the sum of `idle` and `iowait`. Sandboxes such as gVisor report only zeros.
@@ -178,7 +188,10 @@ mod tests {
     fn names_of_processes_may_contain_spaces_and_brackets() {
         assert_eq!(parse_ticks(&stat("S", 1)), Some(127));
         assert_eq!(parse_ticks("42 (a"), None);
-        assert_eq!(bytes_after("RssAnon:", "VmRSS:\t 9 kB\nRssAnon:\t    12 kB\n"), 12 * 1024);
+        assert_eq!(
+            bytes_after("RssAnon:", "VmRSS:\t 9 kB\nRssAnon:\t    12 kB\n"),
+            12 * 1024
+        );
         assert_eq!(bytes_after("RssAnon:", ""), 0);
     }
 

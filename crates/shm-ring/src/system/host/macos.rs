@@ -129,7 +129,8 @@ unsafe fn read_info<T>(pid: Pid, flavor: c_int) -> Option<T> {
     // SAFETY: the pointer and the size are those of `info`, which may have any content.
     unsafe {
         let mut info: T = std::mem::zeroed();
-        (libc::proc_pidinfo(pid.as_raw_pid(), flavor, 0, (&raw mut info).cast(), size) == size).then_some(info)
+        (libc::proc_pidinfo(pid.as_raw_pid(), flavor, 0, (&raw mut info).cast(), size) == size)
+            .then_some(info)
     }
 }
 

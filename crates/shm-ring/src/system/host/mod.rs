@@ -12,7 +12,7 @@ mod values;
 
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd as _;
+use std::os::fd::{AsRawFd as _, OwnedFd};
 
 #[cfg(target_os = "macos")]
 pub use self::macos::*;
@@ -43,6 +43,11 @@ pub fn read_proc(name: &str) -> io::Result<String> {
         return Err(io::ErrorKind::Unsupported.into());
     }
     Ok(String::from_utf8_lossy(&std::fs::read(format!("/proc/{name}"))?).into_owned())
+}
+
+/// Returns a path that leads to an open file, for a feature that only Linux has.
+pub fn descriptor_path(file: &OwnedFd) -> String {
+    format!("/proc/self/fd/{}", file.as_raw_fd())
 }
 
 /// Locks one byte until `file` is closed. Fails with `InvalidInput` if the system has no such locks.
@@ -86,16 +91,28 @@ mod tests {
         let script = "import time\nkept = b'x' * 50_000_000\nwhile time.process_time() < 0.2: pass\nprint(flush=True)\ninput()";
         let mut command = Command::new("python3");
         command.args(["-c", script]).env("COLOR", "red").process_group(0);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        BufReader::new(child.stdout.take().unwrap()).read_line(&mut String::new()).unwrap();
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        BufReader::new(child.stdout.take().unwrap())
+            .read_line(&mut String::new())
+            .unwrap();
         let pid = Pid::from_child(&child);
         assert!(pids().contains(&pid));
         let found = process(pid).unwrap();
-        assert_eq!((found.parent, found.group, found.has_ended), (getpid().as_raw_pid(), pid.as_raw_pid(), false));
+        assert_eq!(
+            (found.parent, found.group, found.has_ended),
+            (getpid().as_raw_pid(), pid.as_raw_pid(), false)
+        );
         assert!(command_contains(pid, script) && !command_contains(pid, "another script"));
         assert!(has_variable(pid, "COLOR=red") && !has_variable(pid, "COLOR=re"));
         let used = usage(pid).unwrap();
-        assert!((40_000_000..500_000_000).contains(&used.private_bytes), "{used:?}");
+        assert!(
+            (40_000_000..500_000_000).contains(&used.private_bytes),
+            "{used:?}"
+        );
         assert!((10..800).contains(&used.cpu_ticks), "{used:?}");
         child.kill().unwrap();
         waitid(WaitId::Pid(pid), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT).unwrap();

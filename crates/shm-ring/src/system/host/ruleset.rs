@@ -27,7 +27,7 @@ fn can_restrict(right: AccessFs) -> bool {
 /// Returns whether the kernel can isolate pipelines. The first version of Landlock cannot, because it forbids all renames
 /// between directories, which installers and downloads need.
 pub fn can_isolate() -> bool {
-!is_portable() &&     can_restrict(AccessFs::Refer)
+    !is_portable() && can_restrict(AccessFs::Refer)
 }
 
 /// Returns the actions that only a newer kernel prevents.

@@ -30,7 +30,7 @@ const ROOM_FOR_FDS: usize = if cfg!(target_os = "macos") { 512 } else { MAX_FDS 
 const BUFFER_BYTES: usize = 256 * 1024;
 const LENGTH_BYTES: usize = size_of::<u32>();
 /// rustix lacks this flag on macOS.
-const NO_SIGNAL: SendFlags = SendFlags::from_bits_retain(libc::MSG_NOSIGNAL.unsigned_abs());
+pub const NO_SIGNAL: SendFlags = SendFlags::from_bits_retain(libc::MSG_NOSIGNAL.unsigned_abs());
 #[cfg(target_os = "linux")]
 const RECV_FLAGS: RecvFlags = RecvFlags::CMSG_CLOEXEC;
 #[cfg(not(target_os = "linux"))]
