@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use rustix::shm;
 
+use crate::system::{host, is_portable};
+
 pub(super) const SHM_DIR: &str = "/dev/shm";
 
 /// Returns a new name, which no running process uses.
@@ -25,6 +27,9 @@ pub(super) fn new_name(prefix: &str) -> String {
 ///
 /// Agents call this when they start. Names of running processes are kept.
 pub fn remove_stale_segments(prefix: &str) -> io::Result<usize> {
+    if is_portable() {
+        return Ok(0);
+    }
     let mut removed = 0;
     for name in existing_names(prefix)? {
         let Some((pid, started)) = parse_owner(prefix, &name) else {
@@ -62,7 +67,7 @@ fn parse_owner(prefix: &str, name: &str) -> Option<(u32, u64)> {
 
 /// Returns the start time of a process in clock ticks since boot, or `None` if the process does not exist.
 fn start_ticks(pid: u32) -> Option<u64> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let stat = host::read_proc(&format!("{pid}/stat")).ok()?;
     // The second field is the command in parentheses, which may contain spaces. The start time is field 22.
     stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
 }

@@ -64,8 +64,8 @@ pub fn has_variable(pid: Pid, assignment: &str) -> bool {
 
 /// Returns whether processes can get a number that their children inherit. It is their limit for locks.
 pub fn can_mark() -> bool {
-    let limit = getrlimit(Resource::Locks);
-    !is_portable() && limit.maximum.is_none() && setrlimit(Resource::Locks, limit).is_ok()
+    let limit = || getrlimit(Resource::Locks);
+    !is_portable() && limit().maximum.is_none() && setrlimit(Resource::Locks, limit()).is_ok()
 }
 
 pub fn set_mark(pid: Pid, mark: u64) -> io::Result<()> {
@@ -78,7 +78,7 @@ pub fn set_mark(pid: Pid, mark: u64) -> io::Result<()> {
 
 pub fn mark_of(pid: Pid) -> Option<u64> {
     if pid == getpid() {
-        return getrlimit(Resource::Locks).current;
+        return (!is_portable()).then(|| getrlimit(Resource::Locks))?.current;
     }
     let limits = read(pid, "limits");
     let values = limits
