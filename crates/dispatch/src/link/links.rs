@@ -8,7 +8,7 @@ use mosec_types::topology::{Node, NodeHealth};
 use mosec_types::{NodeId, Topology};
 use mosec_wire::LinkError;
 use mosec_wire::link::BoxFuture;
-use mosec_wire::link::transport::{Connection, QuicConnector};
+use mosec_wire::link::transport::{Connection, FrameSender, QuicConnector};
 use rand::Rng as _;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -27,6 +27,11 @@ const MAX_RETRY_PAUSE: Duration = Duration::from_secs(1);
 pub trait Connect: Send + Sync + 'static {
     fn connect(&self, node: Node) -> BoxFuture<'_, Result<Connection, LinkError>>;
 
+    /// Waits for a link with a better transport than that of `link`. `switches`: the number of earlier successors.
+    fn successor(&self, _node: Node, _link: FrameSender, _switches: u32) -> BoxFuture<'_, Connection> {
+        Box::pin(std::future::pending())
+    }
+
     /// Returns the size of the receive buffer that all links share, if there is one.
     fn receive_buffer_bytes(&self) -> Option<usize> {
         None
@@ -36,6 +41,12 @@ pub trait Connect: Send + Sync + 'static {
 impl Connect for QuicConnector {
     fn connect(&self, node: Node) -> BoxFuture<'_, Result<Connection, LinkError>> {
         Box::pin(async move { QuicConnector::connect(self, &node.address, Some(&node.id)).await })
+    }
+
+    fn successor(&self, node: Node, link: FrameSender, switches: u32) -> BoxFuture<'_, Connection> {
+        Box::pin(
+            async move { QuicConnector::successor(self, &node.address, &node.id, &link, switches).await },
+        )
     }
 
     fn receive_buffer_bytes(&self) -> Option<usize> {
@@ -139,12 +150,35 @@ fn is_same_process(a: &Node, b: &Node) -> bool {
     a.address == b.address && a.incarnation == b.incarnation
 }
 
-/// Uses a link until it ends. Returns `None` if it is outdated: it then finishes its requests beside its successor.
-async fn use_link(connection: Connection, registry: &Registry, node: &Node, stop: &Stop) -> Option<LinkEnd> {
-    let outdated = connection.outdated.clone();
-    let (registry, node, stop) = (registry.clone(), node.id.clone(), stop.clone());
-    let running = tokio::spawn(async move { run(connection, &registry, &node, &stop).await });
-    let ended = outdated.run_until_cancelled(running).await?;
+/// Uses a link and its successors until one ends. Returns `None` if its certificates are outdated. A link that is replaced
+/// finishes its requests beside the next one.
+async fn use_link(
+    mut connection: Connection,
+    connect: &dyn Connect,
+    registry: &Registry,
+    node: &Node,
+    stop: &Stop,
+) -> Option<LinkEnd> {
+    let mut switches = 0;
+    let ended = loop {
+        let transport = if connection.sender.is_tcp_only() {
+            "tcp"
+        } else {
+            "quic"
+        };
+        tracing::info!(node = %node.id, address = node.address, transport, "link is up");
+        let outdated = connection.outdated.clone();
+        let successor = connect.successor(node.clone(), connection.sender.clone(), switches);
+        let successor = stop.idle.run_until_cancelled(successor);
+        let (registry, node, stop) = (registry.clone(), node.id.clone(), stop.clone());
+        let running = tokio::spawn(async move { run(connection, &registry, &node, &stop).await });
+        connection = tokio::select! {
+            ended = outdated.run_until_cancelled(running) => break ended?,
+            Some(successor) = successor => successor,
+        };
+        outdated.cancel();
+        switches += 1;
+    };
     Some(ended.unwrap_or_else(|error| LinkEnd {
         error: LinkError::Lost(error.to_string()),
         has_drained: false,
@@ -164,9 +198,8 @@ async fn keep_link(connect: Arc<dyn Connect>, registry: Registry, node: Node, st
         match connected {
             Ok(connection) => {
                 outage.end(Instant::now());
-                tracing::info!(node = %node.id, address = node.address, "link is up");
                 let Some(LinkEnd { error, has_drained }) =
-                    use_link(connection, &registry, &node, &stop).await
+                    use_link(connection, &*connect, &registry, &node, &stop).await
                 else {
                     tracing::info!(node = %node.id, "replacing a link from before the new certificate authority");
                     outage = Outage::begin(outages, &node, Instant::now());

@@ -31,9 +31,10 @@ pub(crate) struct Bench {
     metrics_registry: MetricsRegistry,
 }
 
-/// Returns its connection to the next attempt to connect. Without one, attempts fail.
+/// Returns its connection to the next attempt to connect. Without one, attempts fail. After a notification, the connection
+/// becomes the successor of the current link.
 #[derive(Default)]
-struct Connector(Mutex<Option<Connection>>);
+struct Connector(Mutex<Option<Connection>>, tokio::sync::Notify);
 
 impl Connect for Connector {
     fn connect(&self, node: Node) -> BoxFuture<'_, Result<Connection, LinkError>> {
@@ -42,6 +43,13 @@ impl Connect for Connector {
             reason: "no response".into(),
         });
         Box::pin(std::future::ready(connection))
+    }
+
+    fn successor(&self, _: Node, _: transport::FrameSender, _: u32) -> BoxFuture<'_, Connection> {
+        Box::pin(async {
+            self.1.notified().await;
+            self.0.lock().take().unwrap()
+        })
     }
 
     fn receive_buffer_bytes(&self) -> Option<usize> {
@@ -239,6 +247,23 @@ async fn requests_of_a_broken_link_are_retried_unless_a_later_stage_must_not_run
         }
         assert_eq!(code(outcome).await, expected);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_link_finishes_its_requests_beside_its_successor() {
+    let (bench, mut old) = Bench::connected(1);
+    let first = bench.submit(1);
+    let running = old.batch().await;
+    old.grant(2);
+    let mut new = bench.connect();
+    bench.connector.1.notify_one();
+    tokio::time::sleep(Duration::from_millis(700)).await;
+    let second = bench.submit(1);
+    let batch = new.batch().await;
+    new.respond(&batch, [response(0)]);
+    old.respond(&running, [response(0)]);
+    assert_eq!([code(first).await, code(second).await], [ErrorCode::Ok; 2]);
+    assert_eq!(old.next().await, None);
 }
 
 #[tokio::test(start_paused = true)]

@@ -209,6 +209,8 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 pub struct LinkStats {
     /// Whether the link has a TCP connection for large frames. The packets and datagrams below are those of QUIC.
     pub has_tcp: bool,
+    /// Whether a TCP connection carries the packets, because UDP does not reach the agent.
+    pub is_tcp_only: bool,
     /// Current estimate of the round-trip time.
     pub round_trip: Duration,
     /// Bytes that may be in flight without an acknowledgement.

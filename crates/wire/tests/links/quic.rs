@@ -280,6 +280,7 @@ async fn large_payloads_are_stored_in_the_arena_while_half_of_it_is_free() {
     bounded(async {
         check_payloads_in_arena(quic_pair(Settings::default()).await).await;
         check_payloads_in_arena(tcp_pair(Settings::default()).await).await;
+        check_payloads_in_arena(crate::without_udp::pair(Settings::default()).await).await;
     })
     .await;
 }
@@ -338,6 +339,7 @@ async fn small_frames_do_not_wait_behind_large_ones() {
     bounded(async {
         send_small_frame_after_large_ones(quic_pair(Settings::default()).await).await;
         send_small_frame_after_large_ones(tcp_pair(Settings::default()).await).await;
+        send_small_frame_after_large_ones(crate::without_udp::pair(Settings::default()).await).await;
     })
     .await;
 }

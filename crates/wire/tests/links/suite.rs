@@ -1,4 +1,4 @@
-//! Tests that run with links in memory, over QUIC, and over QUIC and TCP.
+//! Tests that run with links in memory, over QUIC, over QUIC and TCP, and over TCP alone.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,6 +25,16 @@ macro_rules! suite {
             async fn $test() {
                 crate::support::bounded(async {
                     let pair = crate::support::quic_pair(super::settings()).await;
+                    super::$test(pair).await;
+                })
+                .await;
+            })*
+        }
+        mod without_udp {
+            $(#[tokio::test]
+            async fn $test() {
+                crate::support::bounded(async {
+                    let pair = crate::without_udp::pair(super::settings()).await;
                     super::$test(pair).await;
                 })
                 .await;

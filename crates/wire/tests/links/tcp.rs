@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use mosec_wire::LinkError;
 use mosec_wire::link::transport::{ALPN, FrameReceiver, QuicConnector, QuicListener, Settings};
@@ -41,6 +42,40 @@ async fn large_frames_use_tcp_in_both_directions() {
     .await;
 }
 
+/// Binds a free port for UDP and TCP.
+pub(crate) async fn bind_both() -> (UdpSocket, TcpListener) {
+    loop {
+        let front = UdpSocket::bind(loopback()).await.unwrap();
+        // Another process may use the same port for TCP.
+        match TcpListener::bind(front.local_addr().unwrap()).await {
+            Ok(listener) => break (front, listener),
+            Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::AddrInUse),
+        }
+    }
+}
+
+/// Forwards the packets of one upstream while `is_open`, and all packets of the agent.
+pub(crate) async fn forward_udp(front: UdpSocket, agent: SocketAddr, is_open: Arc<AtomicBool>) {
+    let back = UdpSocket::bind(loopback()).await.unwrap();
+    back.connect(agent).await.unwrap();
+    let (mut from_upstream, mut from_agent) = (vec![0; 65_536], vec![0; 65_536]);
+    let mut upstream = None;
+    loop {
+        // Errors are like lost packets.
+        tokio::select! {
+            Ok((bytes, peer)) = front.recv_from(&mut from_upstream) => {
+                upstream = Some(peer);
+                if is_open.load(Relaxed) {
+                    let _ = back.send(&from_upstream[..bytes]).await;
+                }
+            }
+            Ok(bytes) = back.recv(&mut from_agent) => {
+                let _ = front.send_to(&from_agent[..bytes], upstream.unwrap()).await;
+            }
+        }
+    }
+}
+
 /// Both ends of a forwarded TCP connection. They are closed when this is dropped.
 type Streams = (TcpStream, TcpStream);
 
@@ -50,33 +85,9 @@ async fn start_proxy(
     agent: SocketAddr,
     max_tcp_bytes: Option<u64>,
 ) -> (SocketAddr, Option<JoinHandle<Streams>>) {
-    let (front, listener) = loop {
-        let front = UdpSocket::bind(loopback()).await.unwrap();
-        // Another process may use the same port for TCP.
-        match TcpListener::bind(front.local_addr().unwrap()).await {
-            Ok(listener) => break (front, listener),
-            Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::AddrInUse),
-        }
-    };
+    let (front, listener) = bind_both().await;
     let address = front.local_addr().unwrap();
-    tokio::spawn(async move {
-        let back = UdpSocket::bind(loopback()).await.unwrap();
-        back.connect(agent).await.unwrap();
-        let (mut from_upstream, mut from_agent) = (vec![0; 65_536], vec![0; 65_536]);
-        let mut upstream = None;
-        loop {
-            // Errors are like lost packets.
-            tokio::select! {
-                Ok((bytes, peer)) = front.recv_from(&mut from_upstream) => {
-                    upstream = Some(peer);
-                    let _ = back.send(&from_upstream[..bytes]).await;
-                }
-                Ok(bytes) = back.recv(&mut from_agent) => {
-                    let _ = front.send_to(&from_agent[..bytes], upstream.unwrap()).await;
-                }
-            }
-        }
-    });
+    tokio::spawn(forward_udp(front, agent, Arc::new(true.into())));
     let forward = |max_bytes| async move {
         let (mut upstream, _) = listener.accept().await.unwrap();
         let mut agent = TcpStream::connect(agent).await.unwrap();

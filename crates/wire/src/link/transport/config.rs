@@ -14,6 +14,7 @@ use quinn_proto::HashedConnectionIdGenerator;
 use ring::{digest, hmac};
 
 use super::SetupError;
+use super::carrier_window::{CarrierWindow, PACKET_BYTES};
 use super::loopback::{LoopbackCongestion, MAX_LOOPBACK_PACKET_BYTES};
 use crate::link::frame::DEFAULT_MAX_BODY_BYTES;
 use crate::tls::{self, Identity, LiveIdentity, Role};
@@ -165,11 +166,12 @@ pub(super) fn is_loopback(peer: SocketAddr) -> bool {
     peer.ip().to_canonical().is_loopback()
 }
 
-/// Configurations for connections with other hosts and for those on loopback.
+/// Configurations for connections with other hosts, for those on loopback, and for those without UDP.
 #[derive(Debug, Clone)]
 pub(super) struct PeerConfigs<T> {
     remote: T,
     loopback: T,
+    pub(super) carrier: T,
 }
 
 impl<T> PeerConfigs<T> {
@@ -185,6 +187,7 @@ impl<T> PeerConfigs<T> {
         PeerConfigs {
             remote: convert(self.remote),
             loopback: convert(self.loopback),
+            carrier: convert(self.carrier),
         }
     }
 }
@@ -231,9 +234,15 @@ fn transports(receive_buffer_bytes: usize) -> Result<PeerConfigs<TransportConfig
         .congestion_controller_factory(Arc::new(LoopbackCongestion::new(receive_buffer_bytes)))
         // One call can send at most 65,507 bytes, so it cannot send several packets of the largest size.
         .enable_segmentation_offload(false);
+    let mut carrier = transport(PACKET_BYTES)?;
+    carrier
+        .congestion_controller_factory(Arc::new(CarrierWindow::INITIAL))
+        .initial_mtu(PACKET_BYTES)
+        .mtu_discovery_config(None);
     Ok(PeerConfigs {
         remote: transport(MAX_PACKET_BYTES)?,
         loopback,
+        carrier,
     })
 }
 

@@ -42,8 +42,8 @@ pub struct Connection {
     pub receiver: FrameReceiver,
     /// Only agents open tunnels, so their own end never accepts one.
     pub tunnels: TunnelListener,
-    /// Cancelled when the certificate authority of either end has been replaced. The link should then finish its
-    /// requests, and get no new ones.
+    /// Cancelled when the certificate authority of either end has been replaced, or the link has a successor. It should
+    /// then finish its requests, and get no new ones.
     pub outdated: CancellationToken,
 }
 
@@ -163,6 +163,17 @@ impl FrameSender {
         })
     }
 
+    /// Returns whether the link uses only TCP, because UDP does not reach the agent. This never changes for a connection.
+    pub fn is_tcp_only(&self) -> bool {
+        self.tcp.is_carrier
+    }
+
+    /// Returns the address of the peer, and the number of its acknowledgements. `None` for a connection in memory.
+    pub(super) fn acknowledgements(&self) -> Option<(std::net::SocketAddr, u64)> {
+        let quic = self.quic.as_ref()?;
+        Some((quic.remote_address(), quic.stats().frame_rx.acks))
+    }
+
     /// Ends the link after all frames have been sent.
     pub fn close(&self) {
         self.queue.close();
@@ -224,6 +235,7 @@ impl FrameSender {
         let tcp = self.tcp.get();
         Some(LinkStats {
             has_tcp: tcp.is_some(),
+            is_tcp_only: self.is_tcp_only(),
             round_trip: path.rtt,
             congestion_window_bytes: path.cwnd,
             sent_packets: path.sent_packets,
@@ -370,7 +382,7 @@ impl FrameReceiver {
         match error {
             ReadError::Frame(error) => LinkError::Protocol(error),
             ReadError::Io(error) => match self.quic.as_ref().and_then(quinn::Connection::close_reason) {
-                Some(reason) => link_error(&reason),
+                Some(reason) => self.tcp.tcp.link_error(&reason),
                 None => {
                     // Without its TCP connection or one of its streams, the link cannot continue.
                     if let Some(quic) = &self.quic {

@@ -1,31 +1,48 @@
-//! Opens links to agents.
+//! Opens links to agents, and selects UDP or TCP for them (ADR 94).
 
+use std::collections::HashSet;
+use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mosec_types::NodeId;
+use parking_lot::Mutex;
 use quinn::{ConnectionError, Endpoint, EndpointConfig};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
+use super::carrier::{self, Carrier};
 use super::close_code::{CloseCode, close_with_reason, link_error};
 use super::config::{ALPN, PeerConfigs, Settings, client_configs, is_loopback, set_max_packet_size};
 use super::connection::ConnectionParts;
 use super::reader::{FrameReader, ReadError};
+use super::tcp::LinkTcp;
 use super::trust::LinkTrust;
-use super::{Connection, SetupError, packets, socket, tcp};
+use super::{Connection, FrameSender, SetupError, packets, socket, tcp};
 use crate::link::LinkError;
 use crate::link::frame::{Frame, FrameError, Kind, VERSION};
 use crate::tls::{self, LiveIdentity, PeerIdentity, Role};
 
-/// Connects to agents. All links share one socket.
+/// Time without an acknowledgement after which a link over UDP tries TCP. Its `DeliveryCheck` asks for two in each second.
+const STALL_TIME: Duration = Duration::from_millis(1500);
+/// First and longest pause before a link over TCP tries UDP again. The pause doubles each time.
+const FIRST_UDP_PAUSE: Duration = Duration::from_secs(1);
+const MAX_UDP_PAUSE: Duration = Duration::from_secs(30);
+/// Maximum number of remembered addresses. After that, they are all forgotten, which only delays their next link.
+const MAX_TCP_ADDRESSES: usize = 4096;
+
+/// Connects to agents. All links over UDP share one socket.
 #[derive(Clone)]
 pub struct QuicConnector {
     endpoint: Endpoint,
     identity: LiveIdentity,
     configs: PeerConfigs<quinn::ClientConfig>,
     tcp_connector: TlsConnector,
+    carrier_connector: TlsConnector,
+    /// Addresses whose last link used only TCP. UDP has no head start there.
+    tcp_addresses: Arc<Mutex<HashSet<SocketAddr>>>,
     settings: Settings,
     receive_buffer_bytes: usize,
 }
@@ -47,6 +64,8 @@ impl QuicConnector {
         Ok(Self {
             endpoint,
             configs: client_configs(identity.clone(), receive_buffer_bytes)?,
+            carrier_connector: TlsConnector::from(Arc::new(tls::client_config(&identity, carrier::ALPN)?)),
+            tcp_addresses: Arc::default(),
             identity,
             tcp_connector: TlsConnector::from(Arc::new(tls)),
             settings,
@@ -65,64 +84,155 @@ impl QuicConnector {
     ///
     /// Returns an error if the agent does not respond in time, or is not the node `expected`.
     pub async fn connect(&self, address: &str, expected: Option<&NodeId>) -> Result<Connection, LinkError> {
-        let cannot_connect = |reason: String| LinkError::Connect {
-            peer: address.to_owned(),
-            reason,
+        let mut tcp_error = None;
+        let attempt = self.connect_to_any(address, expected, Some(&mut tcp_error));
+        let mut reason = match timeout(self.settings.connect_timeout, attempt).await {
+            Ok(Ok(connection)) => return Ok(connection),
+            Ok(Err(ConnectError::Protocol(error))) => return Err(LinkError::Protocol(error)),
+            Ok(Err(ConnectError::Other(reason))) => reason,
+            Err(_) => self.timeout_message(),
         };
-        match timeout(
-            self.settings.connect_timeout,
-            self.connect_to_any(address, expected),
-        )
-        .await
-        {
-            Ok(Ok(connection)) => Ok(connection),
-            Ok(Err(ConnectError::Protocol(error))) => Err(LinkError::Protocol(error)),
-            Ok(Err(ConnectError::Other(reason))) => Err(cannot_connect(reason)),
-            Err(_) => Err(cannot_connect(self.timeout_message())),
+        if let Some(cause) = tcp_error {
+            reason = format!("{reason}; over TCP: {cause}");
         }
+        let peer = address.to_owned();
+        Err(LinkError::Connect { peer, reason })
     }
 
+    /// Waits until the other transport is better for `link`, and returns a new link that uses it. This is UDP as soon as it
+    /// works, or TCP if UDP has stopped. `switches`: the number of earlier successors for this node.
+    pub async fn successor(
+        &self,
+        address: &str,
+        node: &NodeId,
+        link: &FrameSender,
+        switches: u32,
+    ) -> Connection {
+        if link.is_tcp_only() {
+            // Some firewalls pass the start of each UDP flow, and then block it.
+            let mut pause = FIRST_UDP_PAUSE * 4u32.pow(switches.min(5));
+            loop {
+                sleep(pause).await;
+                if let Ok(connection) = self.connect_to_any(address, Some(node), None).await {
+                    return connection;
+                }
+                pause = (pause * 2).min(MAX_UDP_PAUSE);
+            }
+        }
+        while let Some(before @ (mut peer, _)) = link.acknowledgements() {
+            peer.set_ip(peer.ip().to_canonical());
+            let is_stalled = || link.acknowledgements() == Some(before);
+            sleep(STALL_TIME).await;
+            // An agent that only pauses completes no handshake either, and afterwards it acknowledges packets again.
+            let responds = timeout(
+                self.settings.connect_timeout,
+                tcp::connect_tls(peer, &self.carrier_connector),
+            );
+            if is_stalled()
+                && responds.await.is_ok_and(|stream| stream.is_ok())
+                && is_stalled()
+                && let Ok(connection) = self.connect(address, Some(node)).await
+                && connection.sender.is_tcp_only()
+            {
+                return connection;
+            }
+        }
+        pending().await
+    }
+
+    /// `tcp_error`: the place for the cause if TCP fails. Without one, only UDP is tried.
     async fn connect_to_any(
         &self,
         address: &str,
         expected: Option<&NodeId>,
+        mut tcp_error: Option<&mut Option<String>>,
     ) -> Result<Connection, ConnectError> {
         let mut last_error = ConnectError::Other("the host name has no address".into());
         let addresses: Vec<_> = tokio::net::lookup_host(address).await?.collect();
         // Each address has its share of the time. Otherwise, one that does not respond would use all of it.
         let time_limit = self.settings.connect_timeout / (addresses.len().max(1) as u32);
         for address in addresses {
-            match timeout(time_limit, self.connect_to(address, expected)).await {
-                Ok(Ok(connection)) => return Ok(connection),
-                Ok(Err(error)) => last_error = error,
-                Err(_) => last_error = ConnectError::Other(self.timeout_message()),
+            let connected = tokio::select! {
+                biased; // prefers UDP if this process was suspended
+                connected = timeout(time_limit, self.connect_to(address, expected, None)) => {
+                    connected.unwrap_or_else(|_| Err(ConnectError::Other(self.timeout_message())))
+                }
+                Some(carrier) = self.open_carrier(address, time_limit, tcp_error.as_deref_mut()) => {
+                    self.connect_to(address, expected, Some(carrier)).await
+                }
+            };
+            match connected {
+                Ok(connection) => return Ok(connection),
+                Err(error) => last_error = error,
             }
         }
         Err(last_error)
     }
 
+    /// Returns a carrier when the head start of UDP has ended.
+    ///
+    /// By default, it is opened after 0.5 s, and returned 0.75 s after its handshake. QUIC repeats its first packet in between,
+    /// when the agent is known to run. An agent that was busy or has just started therefore gets a link over UDP.
+    async fn open_carrier(
+        &self,
+        address: SocketAddr,
+        time_limit: Duration,
+        cause: Option<&mut Option<String>>,
+    ) -> Option<Carrier> {
+        let cause = cause?;
+        let has_head_start = !self.tcp_addresses.lock().contains(&address);
+        if has_head_start {
+            sleep(time_limit / 6).await;
+        }
+        loop {
+            let opened = tcp::connect_tls(address, &self.carrier_connector).await;
+            *cause = opened.as_ref().err().and_then(describe_tls_error);
+            if has_head_start {
+                sleep(time_limit / 4).await;
+            }
+            if has_head_start || opened.is_ok() {
+                return Carrier::new(opened.ok()?, address, None).ok();
+            }
+            sleep(time_limit / 6).await;
+        }
+    }
+
+    /// Connects through `carrier`, or else over UDP.
     async fn connect_to(
         &self,
         address: SocketAddr,
         expected: Option<&NodeId>,
+        mut carrier: Option<Carrier>,
     ) -> Result<Connection, ConnectError> {
-        let config = self.configs.for_peer(address).clone();
+        let (endpoint, config, tcp) = match &carrier {
+            Some(carrier) => (&carrier.endpoint, &self.configs.carrier, carrier.tcp.clone()),
+            None => (&self.endpoint, self.configs.for_peer(address), Arc::default()),
+        };
         let own = self.identity.current().certificate().clone();
-        let connecting = self
-            .endpoint
-            .connect_with(config, address, Role::Agent.dns_name())
+        let connecting = endpoint
+            .connect_with(config.clone(), address, Role::Agent.dns_name())
             .map_err(|error| ConnectError::Other(error.to_string()))?;
-        let quic = connecting.await.map_err(|error| self.connect_error(&error))?;
-        let trust = LinkTrust::new(&quic, &self.identity, own)
-            .ok_or_else(|| ConnectError::Other("its certificate has no valid name and role".into()))?;
-        let parts = self
-            .receive_hello(&quic, trust.peer.peer().clone(), expected)
-            .await;
-        if let Err(ConnectError::Protocol(error)) = &parts {
-            close_with_reason(&quic, CloseCode::Protocol, &reason_for_peer(error));
-        }
-        let parts = parts?;
-        if self.settings.tcp_on_loopback || !is_loopback(address) {
+        let handshake = async {
+            let quic = connecting.await.map_err(|error| self.connect_error(&error))?;
+            let trust = LinkTrust::new(&quic, &self.identity, own)
+                .ok_or_else(|| ConnectError::Other("its certificate has no valid name and role".into()))?;
+            let parts = self
+                .receive_hello(&quic, tcp, trust.peer.peer().clone(), expected)
+                .await;
+            if let Err(ConnectError::Protocol(error)) = &parts {
+                close_with_reason(&quic, CloseCode::Protocol, &reason_for_peer(error));
+            }
+            parts.map(|parts| (quic, trust, parts))
+        };
+        let (quic, trust, parts) = match &mut carrier {
+            Some(carrier) => carrier.during(handshake).await??,
+            None => handshake.await?,
+        };
+        self.remember(address, parts.tcp.is_carrier);
+        if let Some(carrier) = carrier {
+            // The task needs no owner, because it ends with the link.
+            tokio::spawn(carrier.run(quic, pending()));
+        } else if self.settings.tcp_on_loopback || !is_loopback(address) {
             let (connector, agent) = (self.tcp_connector.clone(), parts.peer.clone());
             tokio::spawn(tcp::connect(address, connector, quic, agent, parts.tcp.clone()));
         }
@@ -131,10 +241,22 @@ impl QuicConnector {
         Ok(connection)
     }
 
+    fn remember(&self, address: SocketAddr, is_tcp_only: bool) {
+        let mut addresses = self.tcp_addresses.lock();
+        if addresses.len() >= MAX_TCP_ADDRESSES {
+            addresses.clear();
+        }
+        match is_tcp_only {
+            true => addresses.insert(address),
+            false => addresses.remove(&address),
+        };
+    }
+
     /// Accepts the common stream, reads the agent's `Hello`, and checks that the agent is the expected node.
     async fn receive_hello(
         &self,
         quic: &quinn::Connection,
+        tcp: Arc<LinkTcp>,
         peer: PeerIdentity,
         expected: Option<&NodeId>,
     ) -> Result<ConnectionParts<quinn::RecvStream, quinn::SendStream>, ConnectError> {
@@ -165,7 +287,7 @@ impl QuicConnector {
             reader,
             writer: writer.ok_or(FrameError::Unexpected(Kind::Hello))?,
             quic: Some(quic.clone()),
-            tcp: Arc::default(),
+            tcp,
             heartbeat: None,
             close_grace: self.settings.close_grace,
         })
@@ -202,6 +324,23 @@ impl From<FrameError> for ConnectError {
 impl From<io::Error> for ConnectError {
     fn from(error: io::Error) -> Self {
         Self::Other(error.to_string())
+    }
+}
+
+/// Describes why TLS has failed. Returns `None` if the port cannot be reached, which the error of UDP already says.
+fn describe_tls_error(error: &io::Error) -> Option<String> {
+    let tls = error
+        .get_ref()
+        .and_then(|error| error.downcast_ref::<rustls::Error>());
+    match (tls, error.kind()) {
+        (Some(rustls::Error::AlertReceived(rustls::AlertDescription::NoApplicationProtocol)), _) => {
+            Some("the agent needs UDP: upgrade it, or open its UDP port".into())
+        }
+        (Some(error), _) => Some(error.to_string()),
+        (None, io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe) => {
+            Some("the connection was closed: check that the agent runs behind this port".into())
+        }
+        (None, _) => None,
     }
 }
 

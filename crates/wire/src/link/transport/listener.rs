@@ -1,5 +1,6 @@
 //! Accepts links from upstreams.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,22 +12,24 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, warn};
 
+use super::carrier::{self, Carrier};
 use super::close_code::{CloseCode, close};
 use super::config::{ALPN, HANDSHAKE_TIMEOUT, ListenerConfig, PeerConfigs, server_configs};
 use super::connection::ConnectionParts;
 use super::reader::FrameReader;
 use super::socket::receive_buffer_bytes;
-use super::tcp::{LinkTcp, LinksWithoutTcp};
+use super::tcp::{LinkTcp, LinksWithoutTcp, accept_tls};
 use super::trust::LinkTrust;
 use super::{Connection, LinkSocket, SetupError, packets, peer_exit};
 use crate::link::BoxFuture;
 use crate::link::frame::{Frame, FrameError};
 use crate::tls;
 
-/// Maximum number of handshakes in progress. Further connections are rejected.
+/// Maximum number of handshakes in progress, for each of UDP and TCP. Further connections are rejected.
 const MAX_HANDSHAKES: usize = 64;
 /// Pause after an error of the TCP socket. Usually, the process has no free file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -36,14 +39,24 @@ const EXIT_CHECK_AFTER: Duration = Duration::from_secs(3);
 /// Sockets of an agent, which accept links.
 pub struct QuicListener {
     endpoint: Endpoint,
+    tcp: TcpListener,
+    /// The handshakes over UDP, and those over TCP.
+    handshakes: Mutex<[FuturesUnordered<Handshake>; 2]>,
+    acceptor: Arc<Acceptor>,
+}
+
+type Handshake = BoxFuture<'static, Option<Connection>>;
+
+/// The state that all handshakes share.
+struct Acceptor {
     configs: PeerConfigs<Arc<quinn::ServerConfig>>,
     config: ListenerConfig,
-    tcp: TcpListener,
-    tcp_acceptor: TlsAcceptor,
+    tls: TlsAcceptor,
     links_without_tcp: LinksWithoutTcp,
-    handshakes: Mutex<FuturesUnordered<BoxFuture<'static, Option<Connection>>>>,
     /// The writers of all links.
     writers: TaskTracker,
+    carriers: TaskTracker,
+    close_carriers: CancellationToken,
 }
 
 impl QuicListener {
@@ -64,21 +77,26 @@ impl QuicListener {
         let endpoint =
             packets::endpoint(endpoint_config, Some(server_config), socket).map_err(socket_error)?;
         let tcp = tcp.listen();
-        let tls = tls::server_config(&config.identity, &config.allowed, ALPN)?;
+        let mut tls = tls::server_config(&config.identity, &config.allowed, ALPN)?;
+        tls.alpn_protocols.push(carrier::ALPN.to_vec());
         Ok(Self {
             endpoint,
-            configs,
-            config,
             tcp: tcp.map_err(|source| SetupError::TcpSocket { address, source })?,
-            tcp_acceptor: TlsAcceptor::from(Arc::new(tls)),
-            links_without_tcp: LinksWithoutTcp::default(),
             handshakes: Mutex::default(),
-            writers: TaskTracker::new(),
+            acceptor: Arc::new(Acceptor {
+                configs,
+                config,
+                tls: TlsAcceptor::from(Arc::new(tls)),
+                links_without_tcp: LinksWithoutTcp::default(),
+                writers: TaskTracker::new(),
+                carriers: TaskTracker::new(),
+                close_carriers: CancellationToken::new(),
+            }),
         })
     }
 
     /// Returns the address with the selected port.
-    pub fn local_addr(&self) -> std::io::Result<SocketAddr> {
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.endpoint.local_addr()
     }
 
@@ -91,96 +109,64 @@ impl QuicListener {
     /// No link is lost if the future is dropped.
     pub async fn accept(&self) -> Option<Connection> {
         let mut handshakes = self.handshakes.lock().await;
+        let [over_udp, over_tcp] = &mut *handshakes;
         loop {
-            tokio::select! {
-                Some(connection) = handshakes.next() => {
-                    if connection.is_some() {
-                        return connection;
-                    }
-                }
+            let connection = tokio::select! {
+                Some(connection) = over_udp.next() => connection,
+                Some(connection) = over_tcp.next() => connection,
                 incoming = self.endpoint.accept() => {
                     let incoming = incoming?;
-                    if handshakes.len() < MAX_HANDSHAKES {
-                        handshakes.push(self.handshake(incoming));
+                    let address = incoming.remote_address();
+                    if over_udp.len() < MAX_HANDSHAKES {
+                        over_udp.push(handshake(address, self.acceptor.clone().over_udp(incoming)));
                     } else {
-                        debug!(address = %incoming.remote_address(), "connection rejected: too many handshakes in progress");
+                        debug!(%address, "connection rejected: too many handshakes in progress");
                         incoming.refuse();
                     }
+                    None
                 }
                 (stream, address) = accept_tcp(&self.tcp) => {
                     // The upstream repeats attempts that fail.
-                    if handshakes.len() < MAX_HANDSHAKES {
-                        handshakes.push(self.tcp_handshake(stream, address));
+                    if over_tcp.len() < MAX_HANDSHAKES {
+                        over_tcp.push(handshake(address, self.acceptor.clone().over_tcp(stream, address)));
                     }
+                    None
                 }
+            };
+            if connection.is_some() {
+                return connection;
             }
         }
     }
 
     /// Rejects new links, gives closed links time to send their last frames, and then ends all others.
     pub async fn shutdown(&self) {
-        self.writers.close();
+        let acceptor = &self.acceptor;
+        acceptor.writers.close();
+        acceptor.carriers.close();
         self.endpoint.set_server_config(None);
-        let grace = self.config.settings.close_grace * 2;
-        let _ = timeout(grace, self.writers.wait()).await;
+        let grace = acceptor.config.settings.close_grace * 2;
+        let _ = timeout(grace, acceptor.writers.wait()).await;
         self.endpoint.close(CloseCode::Draining.to_wire(), b"");
-        let _ = timeout(grace, self.endpoint.wait_idle()).await;
+        acceptor.close_carriers.cancel();
+        let ended = async { tokio::join!(self.endpoint.wait_idle(), acceptor.carriers.wait()) };
+        let _ = timeout(grace, ended).await;
     }
+}
 
-    fn handshake(&self, incoming: quinn::Incoming) -> BoxFuture<'static, Option<Connection>> {
-        let address = incoming.remote_address();
-        let quinn_config = Arc::clone(self.configs.for_peer(address));
-        let config = self.config.clone();
-        let writers = self.writers.clone();
-        let links_without_tcp = self.links_without_tcp.clone();
-        Box::pin(async move {
-            match timeout(
-                HANDSHAKE_TIMEOUT,
-                accept_connection(incoming, quinn_config, &config, &links_without_tcp),
-            )
-            .await
-            {
-                Ok(Ok((parts, trust))) => {
-                    let (connection, writer) = parts.into_connection();
-                    writers.spawn(trust.watch(connection.outdated.clone(), writer));
-                    let hello = Frame::Hello {
-                        node: config.identity.current().peer().name.clone(),
-                        incarnation: config.incarnation,
-                    };
-                    // This frame is never too large.
-                    let _ = connection.sender.send(hello);
-                    Some(connection)
-                }
-                Ok(Err(error)) => {
-                    debug!(%address, %error, "connection rejected");
-                    None
-                }
-                Err(_) => {
-                    debug!(%address, "connection rejected: the handshake took too long");
-                    None
-                }
-            }
-        })
-    }
-
-    fn tcp_handshake(
-        &self,
-        stream: TcpStream,
-        address: SocketAddr,
-    ) -> BoxFuture<'static, Option<Connection>> {
-        let accepted = self
-            .links_without_tcp
-            .clone()
-            .accept(stream, self.tcp_acceptor.clone());
-        Box::pin(async move {
-            match timeout(HANDSHAKE_TIMEOUT, accepted).await {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => debug!(%address, %error, "TCP connection rejected"),
-                Err(_) => debug!(%address, "TCP connection rejected: the handshake took too long"),
-            }
-            None
-        })
-    }
+/// Limits the time of a handshake, and logs its failure.
+fn handshake(
+    address: SocketAddr,
+    accepted: impl Future<Output = io::Result<Option<Connection>>> + Send + 'static,
+) -> Handshake {
+    Box::pin(async move {
+        match timeout(HANDSHAKE_TIMEOUT, accepted).await {
+            Ok(Ok(connection)) => return connection,
+            Ok(Err(error)) => debug!(%address, %error, "connection rejected"),
+            Err(_) => debug!(%address, "connection rejected: the handshake took too long"),
+        }
+        None
+    })
 }
 
 async fn accept_tcp(listener: &TcpListener) -> (TcpStream, SocketAddr) {
@@ -206,41 +192,79 @@ async fn close_after_exit(quic: quinn::Connection, tcp: Arc<LinkTcp>) {
     }
 }
 
-async fn accept_connection(
-    incoming: quinn::Incoming,
-    quinn_config: Arc<quinn::ServerConfig>,
-    config: &ListenerConfig,
-    links_without_tcp: &LinksWithoutTcp,
-) -> Result<(ConnectionParts<quinn::RecvStream, quinn::SendStream>, LinkTrust), quinn::ConnectionError> {
-    let own = config.identity.current().certificate().clone();
-    let quic = incoming.accept_with(quinn_config)?.await?;
-    // TLS has already checked the names in the certificate.
-    let Some(trust) = LinkTrust::new(&quic, &config.identity, own) else {
-        close(&quic, CloseCode::Protocol);
-        return Err(quinn::ConnectionError::LocallyClosed);
-    };
-    let peer = trust.peer.peer().clone();
-    // The handshake contains the limit for streams. Upstreams with version 2 permit none of this kind.
-    let Some(opened) = quic.open_bi().now_or_never() else {
-        let cause = FrameError::Version(2);
-        warn!(peer = %peer.name, role = peer.role.name(), %cause, "upstream cannot be served");
-        // Such an upstream tries again as soon as the connection ends.
-        return Err(quic.closed().await);
-    };
-    let (writer, reader) = opened?;
-    let settings = &config.settings;
-    let tcp = Arc::default();
-    links_without_tcp.add(&quic, peer.clone(), &tcp);
-    tokio::spawn(close_after_exit(quic.clone(), tcp.clone()));
-    let parts = ConnectionParts {
-        peer,
-        reader: FrameReader::new(reader, settings.max_body_bytes),
-        writer,
-        quic: Some(quic),
-        tcp,
-        heartbeat: Some(settings.heartbeat),
-        // This is twice the time of the upstream, so that the upstream closes the connection first.
-        close_grace: settings.close_grace * 2,
-    };
-    Ok((parts, trust))
+impl Acceptor {
+    async fn over_udp(self: Arc<Self>, incoming: quinn::Incoming) -> io::Result<Option<Connection>> {
+        let own = self.config.identity.current().certificate().clone();
+        let config = self.configs.for_peer(incoming.remote_address()).clone();
+        let quic = incoming.accept_with(config)?.await?;
+        Ok(Some(self.start_link(quic, own, Arc::default()).await?))
+    }
+
+    /// Returns `None` if the connection is for the large frames of an existing link.
+    async fn over_tcp(
+        self: Arc<Self>,
+        stream: TcpStream,
+        address: SocketAddr,
+    ) -> io::Result<Option<Connection>> {
+        let stream = accept_tls(stream, &self.tls).await?;
+        if stream.get_ref().1.alpn_protocol() != Some(carrier::ALPN) {
+            return self.links_without_tcp.accept(stream).await.map(|()| None);
+        }
+        let own = self.config.identity.current().certificate().clone();
+        let mut carrier = Carrier::new(stream, address, Some(self.configs.carrier.as_ref().clone()))?;
+        let quic = carrier.accept().await?;
+        if self.carriers.is_closed() {
+            return Err(io::Error::other("the agent stops"));
+        }
+        let tcp = carrier.tcp.clone();
+        self.carriers
+            .spawn(carrier.run(quic.clone(), self.close_carriers.clone().cancelled_owned()));
+        Ok(Some(self.start_link(quic, own, tcp).await?))
+    }
+
+    /// `own`: the certificate of this process from before the handshake.
+    async fn start_link(
+        &self,
+        quic: quinn::Connection,
+        own: tls::Certificate,
+        tcp: Arc<LinkTcp>,
+    ) -> Result<Connection, quinn::ConnectionError> {
+        let config = &self.config;
+        // TLS has already checked the names in the certificate.
+        let Some(trust) = LinkTrust::new(&quic, &config.identity, own) else {
+            close(&quic, CloseCode::Protocol);
+            return Err(quinn::ConnectionError::LocallyClosed);
+        };
+        let peer = trust.peer.peer().clone();
+        // The handshake contains the limit for streams. Upstreams with version 2 permit none of this kind.
+        let Some(opened) = quic.open_bi().now_or_never() else {
+            let cause = FrameError::Version(2);
+            warn!(peer = %peer.name, role = peer.role.name(), %cause, "upstream cannot be served");
+            // Such an upstream tries again as soon as the connection ends.
+            return Err(quic.closed().await);
+        };
+        let (writer, reader) = opened?;
+        let settings = &config.settings;
+        self.links_without_tcp.add(&quic, peer.clone(), &tcp);
+        tokio::spawn(close_after_exit(quic.clone(), tcp.clone()));
+        let parts = ConnectionParts {
+            peer,
+            reader: FrameReader::new(reader, settings.max_body_bytes),
+            writer,
+            quic: Some(quic),
+            tcp,
+            heartbeat: Some(settings.heartbeat),
+            // This is twice the time of the upstream, so that the upstream closes the connection first.
+            close_grace: settings.close_grace * 2,
+        };
+        let (connection, writer) = parts.into_connection();
+        self.writers
+            .spawn(trust.watch(connection.outdated.clone(), writer));
+        // This frame is never too large.
+        let _ = connection.sender.send(Frame::Hello {
+            node: config.identity.current().peer().name.clone(),
+            incarnation: config.incarnation,
+        });
+        Ok(connection)
+    }
 }

@@ -1,5 +1,5 @@
 //! Hot path. Links between processes: a QUIC connection between each upstream and each agent that it sends to, and a TCP
-//! connection for the largest frames.
+//! connection for the largest frames. If UDP does not reach the agent, a TCP connection carries the packets of QUIC instead.
 //!
 //! ```text
 //! upstream                                                     agent
@@ -10,6 +10,8 @@
 //!
 //! Each end has one task that writes frames. The owner of the [`Connection`] reads them.
 
+mod carrier;
+mod carrier_window;
 mod close_code;
 mod config;
 mod connection;

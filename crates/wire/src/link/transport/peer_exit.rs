@@ -19,7 +19,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Such a report alone is not enough, because it is not authenticated, and may come from a firewall.
 pub(super) async fn wait(quic: &quinn::Connection, tcp: &LinkTcp, min_silence: Duration) {
     let (mut received, mut silence) = (0, Duration::ZERO);
-    while tcp.get().is_none() {
+    while tcp.get().is_none() && !tcp.is_carrier {
         silence += CHECK_INTERVAL;
         let probe = (silence >= min_silence).then(|| send_probe(quic.remote_address()));
         sleep(CHECK_INTERVAL).await;

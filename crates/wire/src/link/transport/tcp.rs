@@ -13,7 +13,7 @@ use std::io::{self, IoSlice};
 use std::net::{Shutdown, SocketAddr};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -28,11 +28,12 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tracing::debug;
 
+use super::close_code::link_error;
 use super::config::{HANDSHAKE_TIMEOUT, WRITE_TIMEOUT};
 use super::large_frame::{Arenas, Source, read_frame};
 use super::reader::ReadError;
-use crate::link::BoxFuture;
 use crate::link::frame::{Frame, FrameBuffer};
+use crate::link::{BoxFuture, LinkError};
 use crate::tls::{PeerIdentity, Role};
 
 /// Frames with a larger body use the TCP connection.
@@ -51,19 +52,37 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between attempts to open the connection.
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
 /// Time for QUIC to report why the peer has ended the link.
-const REASON_TIMEOUT: Duration = Duration::from_millis(50);
+pub(super) const REASON_TIMEOUT: Duration = Duration::from_millis(50);
 
 type Secret = [u8; 32];
-type Stream = TlsStream<TcpStream>;
+pub(super) type Stream = TlsStream<TcpStream>;
 
 /// The TCP connection of a link, if there is one.
 #[derive(Default)]
 pub(super) struct LinkTcp {
     /// Contains `None` if this end has closed the link before there was a connection.
     connection: SetOnce<Option<Arc<TcpConnection>>>,
+    /// Whether the link uses a carrier instead of UDP (ADR 94). It then has no connection for large frames.
+    pub(super) is_carrier: bool,
+    pub(super) carrier_failure: OnceLock<String>,
 }
 
 impl LinkTcp {
+    pub(super) fn for_carrier() -> Self {
+        Self {
+            is_carrier: true,
+            ..Self::default()
+        }
+    }
+
+    /// Converts the reason for the end of the QUIC connection into an error of the link.
+    pub(super) fn link_error(&self, reason: &quinn::ConnectionError) -> LinkError {
+        match (link_error(reason), self.carrier_failure.get()) {
+            (LinkError::Closed, Some(failure)) => LinkError::Lost(failure.clone()),
+            (error, _) => error,
+        }
+    }
+
     /// Returns the connection if the agent has accepted it.
     pub(super) fn get(&self) -> Option<&Arc<TcpConnection>> {
         let connection = self.connection.get()?.as_ref()?;
@@ -186,11 +205,14 @@ impl TcpConnection {
             return frame;
         };
         sleep(REASON_TIMEOUT).await;
-        let error = match error.kind() {
-            io::ErrorKind::UnexpectedEof => "it has ended unexpectedly".to_owned(),
-            _ => error.to_string(),
-        };
-        Err(io::Error::other(format!("TCP connection failed: {error}")).into())
+        Err(io::Error::other(describe_failure(&error)).into())
+    }
+}
+
+pub(super) fn describe_failure(error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::UnexpectedEof => "TCP connection failed: it has ended unexpectedly".to_owned(),
+        _ => format!("TCP connection failed: {error}"),
     }
 }
 
@@ -213,7 +235,7 @@ impl Source for Arc<TcpConnection> {
 
 /// Receives the frames of a TCP connection.
 pub(super) struct TcpReceiver {
-    tcp: Arc<LinkTcp>,
+    pub(super) tcp: Arc<LinkTcp>,
     /// The frame that is arriving.
     frame: Option<BoxFuture<'static, Result<Option<Frame>, ReadError>>>,
 }
@@ -310,9 +332,7 @@ async fn open_stream(
     connector: &TlsConnector,
     agent: &PeerIdentity,
 ) -> io::Result<Stream> {
-    let stream = TcpStream::connect(address).await?;
-    set_options(&stream)?;
-    let mut stream: Stream = connector.connect(Role::Agent.server_name(), stream).await?.into();
+    let mut stream = connect_tls(address, connector).await?;
     if peer_of(&stream).as_ref() != Some(agent) {
         return Err(io::Error::other("another node has responded"));
     }
@@ -347,9 +367,7 @@ impl LinksWithoutTcp {
     }
 
     /// Accepts the TCP connection of one of these links.
-    pub(super) async fn accept(self, stream: TcpStream, acceptor: TlsAcceptor) -> io::Result<()> {
-        set_options(&stream)?;
-        let mut stream: Stream = acceptor.accept(stream).await?.into();
+    pub(super) async fn accept(&self, mut stream: Stream) -> io::Result<()> {
         probe(&mut stream).await?;
         let mut secret = Secret::default();
         stream.read_exact(&mut secret).await?;
@@ -366,6 +384,17 @@ impl LinksWithoutTcp {
         let tcp = tcp.ok_or_else(|| io::Error::other("the peer has no link with this secret"))?;
         tcp.open(stream, &[ACCEPTED], true).await.map(drop)
     }
+}
+
+pub(super) async fn connect_tls(address: SocketAddr, connector: &TlsConnector) -> io::Result<Stream> {
+    let stream = TcpStream::connect(address).await?;
+    set_options(&stream)?;
+    Ok(connector.connect(Role::Agent.server_name(), stream).await?.into())
+}
+
+pub(super) async fn accept_tls(stream: TcpStream, acceptor: &TlsAcceptor) -> io::Result<Stream> {
+    set_options(&stream)?;
+    Ok(acceptor.accept(stream).await?.into())
 }
 
 /// Checks that full packets arrive in both directions.
