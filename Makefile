@@ -1,4 +1,5 @@
 # Commands for development. `make help` lists them. Each one first installs and builds what it needs.
+# macOS has GNU Make 3.81 and the tools of BSD, and `demo`, `test` and `verify` must work with them.
 
 PYTHON ?= python3
 CARGO ?= cargo
@@ -7,12 +8,19 @@ BIN := $(VENV)/bin
 CHECK_TOOLS = PYTHON='$(PYTHON)' CARGO='$(CARGO)' requirements/check-tools.sh $@
 # Only the command line sets this.
 OPTIMIZED :=
+MACOS := $(filter Darwin,$(shell uname 2>/dev/null))
+
+ifdef MACOS
+# maturin sets this, and Cargo would compile again whenever it changes.
+export MACOSX_DEPLOYMENT_TARGET ?= 11.0
+endif
 
 include requirements/environments.mk web/web.mk docs/tools/docs.mk tests/suites.mk tests/full.mk tests/lints.mk bench/benchmarks.mk configs/release/release.mk
 
 .DEFAULT_GOAL := help
-# Each target with a description is a command, and not a file.
-.PHONY: $(shell sed -n 's/^\([a-z-]*\):.* [#][#] .*/\1/p' $(MAKEFILE_LIST))
+# Each target with a description is a command, and not a file. Old versions of make allow no number sign in a function.
+HASH := \#
+.PHONY: $(shell sed -n 's/^\([a-z-]*\):.* $(HASH)$(HASH) .*/\1/p' $(MAKEFILE_LIST))
 
 help: ## list the targets
 	@awk -F ':.* ## ' 'FNR == 1 { print FILENAME } /^[a-z-]+:.* ## / { printf "  %-20s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -29,21 +37,27 @@ else
 endif
 	@exec $(BIN)/python examples/ocr/demo.py $(DEMO_ARGS)
 
-demo-models: $(if $(shell command -v llama-server),,$(LLAMA)/.installed) $(MODELS)/.wheel ## serve five real models on two declared GPUs for ten minutes
+demo-models: $(if $(shell command -v llama-server 2>/dev/null),,$(LLAMA)/.installed) $(MODELS)/.wheel ## serve five real models on two declared GPUs for ten minutes
 	@cd examples && PATH="$$PATH:$(CURDIR)/$(LLAMA)/bin" \
 	  exec ../$(MODELS)/bin/python -m many_models.demo --data-dir ../target/many-models $(DEMO_ARGS)
 
 test: ## run the main tests
 	@$(CHECK_TOOLS)
 	@$(MAKE) --no-print-directory --silent --jobs=2 $(VENV)/.test build-tests
+ifdef MACOS
+	@echo "== leaving out test-tensors and the tests in tests/skips/linux_only.txt, which need Linux"
+# By default, a process may open 256 files, and the temporary directory is behind a link and too long for sockets.
+	@ulimit -Sn 10240; TMPDIR=/private/tmp $(MAKE) --no-print-directory test-python test-rust
+else
 	@$(MAKE) --no-print-directory test-python test-rust test-tensors
+endif
 
 verify: ## lint and test one component, for example with DIR=gateway or DIR=python-worker
 	@test -f "$(DIR)/src/lib.rs" || { echo "DIR=$(DIR) is not a component: use one of" $(COMPONENTS) >&2; exit 1; }
 ifeq ($(abspath $(DIR)),$(abspath python-worker))
 	@$(MAKE) --no-print-directory check-python check-rust test-python-quick
 else
-	@$(MAKE) --no-print-directory check-rust test-rust PACKAGE=$$(sed -n '0,/^name = "\(.*\)"/s//\1/p' "$(DIR)/Cargo.toml")
+	@$(MAKE) --no-print-directory check-rust test-rust PACKAGE=$$(sed -n 's/^name = "\(.*\)"/\1/p' "$(DIR)/Cargo.toml" | head -n 1)
 endif
 
 check: check-python check-rust check-rustdoc check-dependencies check-web ## run all lints

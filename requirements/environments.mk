@@ -45,12 +45,12 @@ $(REFERENCE)/.installed: UV_INSTALL += --compile-bytecode
 $(REFERENCE)/.installed $(patsubst %,target/%-venv/.installed,clients docs recipes tensors triton): VENV_OPTIONS := --without-pip
 
 target/newest-venv/.installed: target/python-env/.installed
-target/newest-venv/.installed: private override PYTHON := target/python-env/bin/python
+target/newest-venv/.installed: VENV_PYTHON := target/python-env/bin/python
 
 .PRECIOUS: target/%-venv/.installed
 target/%-venv/.installed: requirements/%.txt requirements/%.in | $(TOOLS)/.installed
 	@echo "== installing $< in $(@D)"
-	@$(PYTHON) -m venv --clear $(VENV_OPTIONS) $(@D)
+	@$(or $(VENV_PYTHON),$(PYTHON)) -m venv --clear $(VENV_OPTIONS) $(@D)
 	@$(UV_INSTALL) --python $(@D) --require-hashes --build-constraints requirements/build.txt -r $<
 	@$(UV_INSTALL) --python $(@D) --offline --no-index -r requirements/$*.in || $(STALE_LOCK)
 	@touch $@
@@ -66,10 +66,10 @@ $(TRITON)/.complete: $(TRITON)/.installed
 	@touch $@
 
 # The wheel is installed only after a change, so suites can run at the same time. Its marker has a checksum of the names
-# and times of its sources, and of the commit for `--version`.
+# and contents of its sources, and of the commit for `--version`.
 COMPONENTS := $(patsubst %/src/lib.rs,%,$(wildcard */src/lib.rs crates/*/src/lib.rs))
 WHEEL_DEV := target/wheel-dev/.installed-$(firstword $(shell { git rev-parse HEAD; find Cargo.* .cargo/* configs/systemd $(COMPONENTS) \
-  \( -name tests -o -name __pycache__ -o -name '.*' \) -prune -o -type f -printf '%p %T@\n'; } 2>&1 | sort | cksum))
+  \( -name tests -o -name __pycache__ -o -name '.*' \) -prune -o -type f -exec cksum {} +; } 2>&1 | sort | cksum))
 WHEEL_DEV_BUILT := $(subst .installed,.built,$(WHEEL_DEV))
 # Cargo would take its number of jobs from make.
 ALL_CORES := env -u MAKEFLAGS -u MFLAGS

@@ -91,6 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[cfg_attr(target_os = "macos", ignore = "needs /proc")]
     fn reads_open_ports_from_the_kernel() -> anyhow::Result<()> {
         let tcp = std::net::TcpListener::bind("127.0.0.1:0")?;
         let udp = std::net::UdpSocket::bind("[::]:0")?;

@@ -1,5 +1,6 @@
 //! Runs daemons and reads information about processes from the kernel.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
@@ -131,6 +132,9 @@ pub fn kill(pid: u32) -> anyhow::Result<()> {
 
 /// Returns whether a process exists and is not a zombie.
 pub fn process_exists(pid: u32) -> bool {
+    if cfg!(target_os = "macos") {
+        return parents().contains_key(&pid);
+    }
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ")
         .is_some_and(|(_, rest)| !rest.starts_with('Z'))
@@ -141,6 +145,13 @@ pub fn descendants(pid: u32) -> Vec<u32> {
     let mut descendants = Vec::new();
     let mut unvisited = vec![pid];
     while let Some(parent) = unvisited.pop() {
+        if cfg!(target_os = "macos") {
+            unvisited.extend(
+                parents()
+                    .into_iter()
+                    .filter_map(|(child, of)| (of == parent).then_some(child)),
+            );
+        }
         for thread in threads(parent) {
             let children = fs::read_to_string(thread.join("children")).unwrap_or_default();
             unvisited.extend(
@@ -153,6 +164,23 @@ pub fn descendants(pid: u32) -> Vec<u32> {
     }
     descendants.retain(|&descendant| descendant != pid);
     descendants
+}
+
+/// Returns the parent of each process that is not a zombie, as `ps` lists them.
+fn parents() -> BTreeMap<u32, u32> {
+    let table = Command::new("ps")
+        .args(["-A", "-o", "pid,ppid,state"])
+        .output()
+        .expect("ps should run");
+    let parse = |line: &str| {
+        let mut fields = line.split_whitespace();
+        let ids = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+        (!fields.next()?.starts_with('Z')).then_some(ids)
+    };
+    String::from_utf8_lossy(&table.stdout)
+        .lines()
+        .filter_map(parse)
+        .collect()
 }
 
 /// Returns the directories of a process's threads in `/proc`.

@@ -1,6 +1,7 @@
 """Checks what `make demo` and `make test` need and build, without building it."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -57,3 +58,34 @@ def test_all_missing_tools_are_named_before_anything_starts(target: str, bare_pa
 def test_an_old_rust_is_named(version: str, is_old: bool, bare_path: str) -> None:
     errors = make("test", f"CARGO=echo cargo {version}", f"PYTHON={sys.executable}", path=bare_path).stderr
     assert ("needs Rust" in errors) == is_old and "needs Python" not in errors
+
+
+def imitate_mac(directory: str, version: str = "15.0", processor: str = "arm64") -> None:
+    programs = {"sw_vers": f"echo {version}", "uname": f'[ "$1" = -m ] && echo {processor} || echo Darwin'}
+    for name, command in programs.items():
+        Path(directory, name).write_text(f"#!/bin/sh\n{command}\n")
+        Path(directory, name).chmod(0o755)
+
+
+@pytest.mark.parametrize(
+    ("version", "processor", "is_refused"), [("14.7.1", "arm64", True), ("15.0", "x86_64", True), ("26", "arm64", False)]
+)
+def test_a_mac_without_wheels_is_named(version: str, processor: str, is_refused: bool, bare_path: str) -> None:
+    imitate_mac(bare_path, version, processor)
+    errors = make("demo", f"PYTHON={sys.executable}", path=bare_path).stderr
+    assert ("needs macOS 15" in errors) == is_refused and "xcode-select" in errors
+
+
+def test_a_mac_runs_no_command_that_only_linux_has(tmp_path: Path) -> None:
+    imitate_mac(str(tmp_path))
+    done = make("--dry-run", "--always-make", "demo", "test", path=f"{tmp_path}:{os.environ['PATH']}")
+    assert done.returncode == 0, done.stderr
+    assert "leaving out test-tensors" in done.stdout and "python-worker/tests" in done.stdout
+    assert not re.findall(r"\b(apt-get|flock|micromamba|nproc|sha256sum|timeout|unshare) ", done.stdout)
+
+
+def test_the_makefiles_avoid_what_make_and_find_lack_on_a_mac() -> None:
+    included = re.findall(r"\S+\.mk", (ROOT / "Makefile").read_text())
+    text = "".join((ROOT / name).read_text() for name in ("Makefile", *included))
+    newer = r": private |^undefine |^define .*=|^\S+ (?:!|::)= |&:|\.ONESHELL|\$\((?:file|let) |\$\(shell [^)]*#|-printf"
+    assert not re.findall(newer, text, re.MULTILINE)

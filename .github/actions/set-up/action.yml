@@ -17,4 +17,5 @@ runs:
         init-shell: none
     # Ubuntu restricts them, and the sandboxes of tests need them.
     - run: sudo sysctl --write kernel.apparmor_restrict_unprivileged_userns=0
+      if: runner.os == 'Linux'
       shell: bash

@@ -4,6 +4,7 @@
 mod access_log;
 mod admin;
 mod client;
+#[cfg(target_os = "linux")] // macOS has only one loopback address.
 mod client_limits;
 mod compression;
 mod cors;

@@ -230,7 +230,7 @@ fn an_unusable_interpreter_is_reported_at_the_start() {
     for (python, why) in [
         ("/nonexistent", "No such file or directory"),
         ("no-such-python", "No such file or directory"),
-        ("/bin/false", "an empty program ended with exit status: 1"),
+        ("/usr/bin/false", "an empty program ended with exit status: 1"),
     ] {
         let result = user.run(&["up", "--port", "0", "--python", python]);
         let what = format!("the Python interpreter \"{python}\" cannot be used");

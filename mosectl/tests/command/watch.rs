@@ -77,9 +77,10 @@ fn a_terminal_is_redrawn_and_restored() {
     let terminal = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
     grantpt(&terminal).unwrap();
     unlockpt(&terminal).unwrap();
-    tcsetwinsize(&terminal, window_size(50)).unwrap();
     let name = ptsname(&terminal, Vec::new()).unwrap();
     let child_side = open(name, OFlags::RDWR | OFlags::NOCTTY, Mode::empty()).unwrap();
+    // macOS accepts a size only while both sides are open.
+    tcsetwinsize(&terminal, window_size(50)).unwrap();
     let mut watch = user.command(&["status", "--watch"]);
     let mut watch = Process(
         watch
