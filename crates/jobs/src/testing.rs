@@ -8,10 +8,14 @@ pub(crate) async fn each_store(test: impl AsyncFn(Store) -> anyhow::Result<()>) 
     each_location(async |location| test(Store::new(location, Options::default())).await).await
 }
 
+/// Returns a directory, if possible in memory, because a disk that other tests keep busy could exceed the time limits.
+pub(crate) fn directory() -> std::io::Result<tempfile::TempDir> {
+    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())
+}
+
 /// Passes the location of an empty store.
 pub(crate) async fn each_location(test: impl AsyncFn(Location) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    // In memory, because a disk that other tests keep busy could exceed the time limits.
-    let directory = tempfile::tempdir_in("/dev/shm")?;
+    let directory = directory()?;
     test(directory.path().join("new/jobs.db").into())
         .await
         .context("with SQLite")?;

@@ -138,6 +138,10 @@ fn a_terminal_never_shows_the_value() {
         terminal.read_exact(&mut prompt).unwrap();
         assert_eq!(&prompt, b"value of secret hf: ");
         terminal.write_all(typed.as_bytes()).unwrap();
+        // On macOS, a process cannot close its terminal until the output has been read.
+        let mut shown = Vec::new();
+        // Reading fails at the end, because the other side is closed.
+        let _ = terminal.read_to_end(&mut shown);
         assert_eq!(process.0.wait().unwrap().code(), Some(code), "{typed:?}");
         assert!(
             tcgetattr(&terminal)
@@ -145,9 +149,6 @@ fn a_terminal_never_shows_the_value() {
                 .local_modes
                 .contains(LocalModes::ECHO)
         );
-        let mut shown = Vec::new();
-        // Reading fails at the end, because the other side is closed.
-        let _ = terminal.read_to_end(&mut shown);
         assert!(!shown.is_empty() && !String::from_utf8_lossy(&shown).contains(VALUE));
     }
 }

@@ -288,7 +288,7 @@ async fn any_number_of_small_requests_count_as_room() -> Result<()> {
 
 #[tokio::test]
 async fn a_request_that_the_disk_cannot_copy_is_not_kept() -> Result<()> {
-    let directory = tempfile::tempdir_in("/dev/shm")?;
+    let directory = crate::testing::directory()?;
     let store = Store::new(directory.path().join("new/jobs.db").into(), Options::default());
     try_join_all([store.submit(job("a")), store.submit(job("a"))]).await?;
     let mut tx = store.db().write().await?;

@@ -404,7 +404,7 @@ async fn a_newer_schema_is_refused() -> Result<()> {
 
 #[tokio::test]
 async fn sqlite_is_private_durable_and_reuses_space() -> Result<()> {
-    let directory = tempfile::tempdir_in("/dev/shm")?;
+    let directory = crate::testing::directory()?;
     let open = || {
         Store::new(
             directory.path().join("jobs.db").into(),
@@ -444,7 +444,7 @@ async fn sqlite_is_private_durable_and_reuses_space() -> Result<()> {
 
 #[tokio::test]
 async fn a_deleted_or_replaced_file_takes_no_jobs() -> Result<()> {
-    let directory = tempfile::tempdir_in("/dev/shm")?;
+    let directory = crate::testing::directory()?;
     let path = directory.path().join("jobs.db");
     let store = quick(&path.clone().into());
     store.submit(job("")).await?;
