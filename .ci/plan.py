@@ -48,6 +48,13 @@ STEPS = [
         Step(name, f"{MAKE} {name}", ("build",), 50)
         for name in ("check-rust", "old-wheels", "test-loom", "check-python")
     ),
+    # No other step uses its build or its tools, which take gigabytes.
+    Step(
+        "check-macos",
+        "trap 'rm -rf target/macos target/macos-env target/release-venv' EXIT; make check-macos",
+        ("build", "install-clients", "install-kubernetes"),
+        share=50,
+    ),
     Step("test", f"{MAKE} test", ("build", "install-clients", "install-kubernetes", "install-prometheus"), share=100),
     Step("test-install", "make test-install", ("test",)),
     Step("check-web", f"{MAKE} check-web", ("test",)),

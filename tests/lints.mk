@@ -30,6 +30,9 @@ check-rust: ## run rustfmt and Clippy
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 
+check-macos: target/macos-env/.installed target/release-venv/.installed ## compile and link for macOS (needs micromamba, so `make check` omits it)
+	target/release-venv/bin/$(PYTEST) tests/macos
+
 check-rustdoc: ## check the documentation of the crates
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" \
 	  $(CARGO) doc --workspace --features shared-with-tests --no-deps --document-private-items --quiet

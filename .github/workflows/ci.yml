@@ -31,7 +31,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [check, check-advisories, test, test-slow, test-compose]
+        target: [check, check-advisories, check-macos, test, test-slow, test-compose]
         part: [""]
     steps: &test-steps
       - uses: actions/checkout@v6
@@ -64,6 +64,31 @@ jobs:
           # Programs that are built on the runner need a newer glibc than the images have.
           MOSEC_ARTIFACTS: source
         run: sudo --preserve-env env "PATH=$PATH" make "$TARGET" PARTS="$PART"
+
+  macos:
+    name: ${{ matrix.name }} on macOS
+    runs-on: macos-15
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        name: [pip, make]
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/set-up
+      - name: Install from the source, and serve with a script and on a cluster
+        if: matrix.name == 'pip'
+        run: |
+          python3 -m venv "$RUNNER_TEMP/venv"
+          "$RUNNER_TEMP/venv/bin/pip" install .
+          PYTHONPATH=tests "$RUNNER_TEMP/venv/bin/python" tests/wheels/serve.py
+      - if: matrix.name == 'make'
+        run: make demo DEMO_ARGS=--once
+      # Tests may skip here, because a Mac lacks programs such as strace.
+      - if: ${{ !cancelled() && matrix.name == 'make' }}
+        run: CI=false make --keep-going test
 
   full:
     name: make test-full PARTS=${{ matrix.part }}

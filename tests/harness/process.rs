@@ -9,6 +9,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use mosec_wire::system::host;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::{TIMEOUT, eventually};
@@ -166,20 +167,12 @@ pub fn descendants(pid: u32) -> Vec<u32> {
     descendants
 }
 
-/// Returns the parent of each process that is not a zombie, as `ps` lists them.
+/// Returns the parent of each process that is not a zombie.
 fn parents() -> BTreeMap<u32, u32> {
-    let table = Command::new("ps")
-        .args(["-A", "-o", "pid,ppid,state"])
-        .output()
-        .expect("ps should run");
-    let parse = |line: &str| {
-        let mut fields = line.split_whitespace();
-        let ids = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
-        (!fields.next()?.starts_with('Z')).then_some(ids)
-    };
-    String::from_utf8_lossy(&table.stdout)
-        .lines()
-        .filter_map(parse)
+    let processes = host::pids().into_iter().filter_map(host::process);
+    processes
+        .filter(|process| !process.has_ended)
+        .map(|process| (process.pid.as_raw_pid() as u32, process.parent as u32))
         .collect()
 }
 

@@ -68,7 +68,8 @@ def imitate_mac(directory: str, version: str = "15.0", processor: str = "arm64")
 
 
 @pytest.mark.parametrize(
-    ("version", "processor", "is_refused"), [("14.7.1", "arm64", True), ("15.0", "x86_64", True), ("26", "arm64", False)]
+    ("version", "processor", "is_refused"),
+    [("14.7.1", "arm64", True), ("15.0", "x86_64", True), ("26", "arm64", False)],
 )
 def test_a_mac_without_wheels_is_named(version: str, processor: str, is_refused: bool, bare_path: str) -> None:
     imitate_mac(bare_path, version, processor)
@@ -87,5 +88,7 @@ def test_a_mac_runs_no_command_that_only_linux_has(tmp_path: Path) -> None:
 def test_the_makefiles_avoid_what_make_and_find_lack_on_a_mac() -> None:
     included = re.findall(r"\S+\.mk", (ROOT / "Makefile").read_text())
     text = "".join((ROOT / name).read_text() for name in ("Makefile", *included))
-    newer = r": private |^undefine |^define .*=|^\S+ (?:!|::)= |&:|\.ONESHELL|\$\((?:file|let) |\$\(shell [^)]*#|-printf"
+    newer = (
+        r": private |^undefine |^define .*=|^\S+ (?:!|::)= |&:|\.ONESHELL|\$\((?:file|let) |\$\(shell [^)]*#|-printf"
+    )
     assert not re.findall(newer, text, re.MULTILINE)
