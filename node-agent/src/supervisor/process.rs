@@ -32,7 +32,6 @@ use crate::logs::LogCapture;
 use crate::pool::worker::turns::OpenLimits;
 use crate::secrets::Mask;
 
-/// Variable with the name of the socket to which a worker sends its metrics.
 /// Variable that makes a worker log text instead of JSON, although its output is a pipe. Same as in `log.py`.
 const READABLE_LOGS: &str = "MOSEC_INTERNAL_READABLE_LOGS";
 /// Variable that makes `runner.py` run a template instead of a worker.
