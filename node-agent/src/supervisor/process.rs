@@ -548,10 +548,17 @@ fn open_metrics_socket(replica: &Replica, inputs: &Inputs) -> Option<MetricsSock
 fn try_limit_memory(pid: u32, bytes: u64) -> Option<MemoryLimit> {
     static LOG_ONCE: Once = Once::new();
     let log_error = |error: std::io::Error| {
+        let (error, reason) = match mosec_shm_ring::system::is_portable() {
+            true => (None, "memory limits are unavailable on macOS"),
+            false => (
+                Some(tracing::field::display(error)),
+                "this agent cannot create cgroups",
+            ),
+        };
         LOG_ONCE.call_once(|| {
             tracing::info!(
-                %error,
-                "the memory of workers is not limited, because this agent cannot create cgroups; workers that exceed the `memory` of their stage are reported"
+                error,
+                "the memory of workers is not limited, because {reason}; workers that exceed the `memory` of their stage are reported"
             );
         });
     };
