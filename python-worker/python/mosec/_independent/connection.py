@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 from mosec import _old_names
 from mosec._batching.forward import CLEAN_UP_SECONDS
-from mosec._native import Channel
+from mosec._native import IS_PORTABLE, Channel
 from mosec._process import gpu_errors
 from mosec._process.threads import start_native_thread
 from mosec._requests import typed
@@ -246,8 +246,13 @@ async def serve_requests(
             exchange.close()
             del exchanges[task]
 
+    async def serve_like_macos(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)  # Linux doubles it
+        await serve(reader, writer)
+
+    accept, backlog = (serve_like_macos, 128) if IS_PORTABLE and sys.platform == "linux" else (serve, 4096)
     path = os.path.join(channel.create_socket_dir(), "worker.sock")
-    server = await asyncio.start_unix_server(serve, path, limit=_MAX_HEAD_BYTES, backlog=4096)
+    server = await asyncio.start_unix_server(accept, path, limit=_MAX_HEAD_BYTES, backlog=backlog)
     channel.report_engine_ready(path)
     start_native_thread(wait_for_stop, ())
     await stopped.wait()
