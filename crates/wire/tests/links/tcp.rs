@@ -153,6 +153,24 @@ async fn large_frames_use_quic_if_the_tcp_connection_transfers_only_little_data(
     .await;
 }
 
+#[tokio::test]
+async fn medium_frames_do_not_wait_behind_a_huge_one() {
+    bounded(async {
+        // The huge frame never arrives.
+        let (mut pair, _forwarding) = pair_with_proxy(Some(MIB as u64)).await;
+        wait_for_tcp(&pair.upstream).await;
+        let huge = batch(0, [pattern(0, 32 * MIB)]);
+        pair.upstream.sender.send(huge).unwrap();
+        for (number, bytes) in (1..).zip([40_000, 100_000, 250_000]) {
+            let sent = batch(number, [pattern(number, bytes)]);
+            pair.upstream.sender.send(sent.clone()).unwrap();
+            let received = next_frame(&mut pair.agent.receiver).await;
+            assert!(received == Some(sent), "the batch differs");
+        }
+    })
+    .await;
+}
+
 /// Waits until an end of a link reports that the TCP connection has failed.
 async fn wait_for_tcp_failure(receiver: &mut FrameReceiver) {
     let Err(LinkError::Lost(reason)) = read_until_end(receiver).await else {

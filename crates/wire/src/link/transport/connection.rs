@@ -24,7 +24,7 @@ use super::delivery::DeliveryCheck;
 use super::large_frame::{Arenas, read_only_frame};
 use super::peer_exit;
 use super::reader::{FrameReader, ReadError};
-use super::tcp::{LinkTcp, MAX_QUIC_BODY_BYTES, TcpConnection, TcpReceiver};
+use super::tcp::{LinkTcp, TcpConnection, TcpReceiver};
 use super::tunnel::{self, TunnelListener};
 use crate::link::frame::{Frame, FrameBuffer, FrameError, MAX_ITEMS};
 use crate::link::{BoxFuture, LinkError, LinkStats};
@@ -558,9 +558,8 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         for mut queued in frames {
             match &self.quic {
                 Some(quic) if !queued.is_inline() => {
-                    let tcp = self.tcp.get().filter(|_| queued.body_bytes > MAX_QUIC_BODY_BYTES);
-                    self.large
-                        .spawn(write_large_frame(quic.clone(), tcp.cloned(), queued));
+                    let tcp = self.tcp.get().cloned();
+                    self.large.spawn(write_large_frame(quic.clone(), tcp, queued));
                 }
                 _ => {
                     queued.frame.encode(queued.body_bytes, &mut self.buffer);
@@ -583,7 +582,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
 
 /// Writes a frame to the TCP connection, or to a stream of its own. Ignores errors, because the receiver reports them.
 async fn write_large_frame(quic: quinn::Connection, tcp: Option<Arc<TcpConnection>>, queued: QueuedFrame) {
-    if let Some(tcp) = tcp {
+    if let Some(tcp) = tcp.filter(|tcp| tcp.suits(queued.body_bytes, quic.min_rtt())) {
         tokio::select! {
             () = tcp.write_frame(queued.frame, queued.body_bytes) => {}
             _ = quic.closed() => {}

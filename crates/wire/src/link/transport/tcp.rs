@@ -1,4 +1,4 @@
-//! Hot path. The TCP connection of a link, which carries the largest frames.
+//! Hot path. The TCP connection of a link, which carries large frames.
 //!
 //! Between hosts, TLS over TCP needs about half the CPU time of QUIC. The upstream opens the connection while the link is already
 //! in use. Until then, and if a firewall blocks it, QUIC carries all frames.
@@ -36,8 +36,13 @@ use crate::link::frame::{Frame, FrameBuffer};
 use crate::link::{BoxFuture, LinkError};
 use crate::tls::{PeerIdentity, Role};
 
-/// Frames with a larger body use the TCP connection.
-pub(super) const MAX_QUIC_BODY_BYTES: usize = 256 * 1024;
+/// Frames with a larger body are huge, and always use the TCP connection.
+const MAX_MEDIUM_BYTES: usize = 256 * 1024;
+/// Longest round trip with which medium frames use the TCP connection. After a pause, TCP starts slowly again, so such a frame
+/// needs up to four more round trips than with QUIC.
+const MAX_MEDIUM_ROUND_TRIP: Duration = Duration::from_millis(1);
+/// Size of the data that is encrypted for one system call. With the default of 64 KiB, a medium frame needs up to four.
+const WRITE_BYTES: usize = MAX_MEDIUM_BYTES;
 /// Size of the first message in each direction. Some networks lose packets of the maximum size. There, the connection is never
 /// used, because this message does not arrive.
 const PROBE_BYTES: usize = 16 * 1024;
@@ -109,6 +114,7 @@ impl LinkTcp {
             stream: Mutex::new(stream),
             is_accepted: SetOnce::new_with(is_accepted.then_some(true)),
             turn: tokio::sync::Mutex::new(()),
+            huge_frames: AtomicU64::new(0),
             sent_bytes: AtomicU64::new(0),
             received_bytes: AtomicU64::new(0),
         });
@@ -129,6 +135,8 @@ pub(super) struct TcpConnection {
     is_accepted: SetOnce<bool>,
     /// Locked while a frame is written. Tasks get the lock in the order in which they have asked for it.
     turn: tokio::sync::Mutex<()>,
+    /// Number of huge frames that have the turn or wait for it.
+    huge_frames: AtomicU64,
     sent_bytes: AtomicU64,
     received_bytes: AtomicU64,
 }
@@ -142,8 +150,15 @@ impl TcpConnection {
         self.received_bytes.load(Relaxed)
     }
 
+    /// Returns whether a large frame should use this connection instead of a QUIC stream.
+    pub(super) fn suits(&self, body_bytes: usize, min_round_trip: Duration) -> bool {
+        prefers_tcp(body_bytes, min_round_trip, self.huge_frames.load(Relaxed))
+    }
+
     /// Writes a frame after those of earlier calls. If this fails, the connection ends, which ends the link.
     pub(super) async fn write_frame(&self, frame: Frame, body_bytes: usize) {
+        let huge = u64::from(body_bytes > MAX_MEDIUM_BYTES);
+        self.huge_frames.fetch_add(huge, Relaxed);
         let _turn = self.turn.lock().await;
         let mut buffer = FrameBuffer::chunked();
         frame.encode(body_bytes, &mut buffer);
@@ -155,6 +170,7 @@ impl TcpConnection {
             // `TcpReceiver` notices this and reports it.
             let _ = SockRef::from(self.stream.lock().get_ref().0).shutdown(Shutdown::Both);
         }
+        self.huge_frames.fetch_sub(huge, Relaxed);
     }
 
     async fn write_all(&self, mut data: &mut [IoSlice<'_>]) -> io::Result<()> {
@@ -207,6 +223,11 @@ impl TcpConnection {
         sleep(REASON_TIMEOUT).await;
         Err(io::Error::other(describe_failure(&error)).into())
     }
+}
+
+/// A medium frame saves CPU time with TCP, unless it would arrive much later (ADR 95).
+fn prefers_tcp(body_bytes: usize, min_round_trip: Duration, huge_frames_ahead: u64) -> bool {
+    body_bytes > MAX_MEDIUM_BYTES || (min_round_trip <= MAX_MEDIUM_ROUND_TRIP && huge_frames_ahead == 0)
 }
 
 pub(super) fn describe_failure(error: &io::Error) -> String {
@@ -389,12 +410,16 @@ impl LinksWithoutTcp {
 pub(super) async fn connect_tls(address: SocketAddr, connector: &TlsConnector) -> io::Result<Stream> {
     let stream = TcpStream::connect(address).await?;
     set_options(&stream)?;
-    Ok(connector.connect(Role::Agent.server_name(), stream).await?.into())
+    let mut stream = connector.connect(Role::Agent.server_name(), stream).await?;
+    stream.get_mut().1.set_buffer_limit(Some(WRITE_BYTES));
+    Ok(stream.into())
 }
 
 pub(super) async fn accept_tls(stream: TcpStream, acceptor: &TlsAcceptor) -> io::Result<Stream> {
     set_options(&stream)?;
-    Ok(acceptor.accept(stream).await?.into())
+    let mut stream = acceptor.accept(stream).await?;
+    stream.get_mut().1.set_buffer_limit(Some(WRITE_BYTES));
+    Ok(stream.into())
 }
 
 /// Checks that full packets arrive in both directions.
@@ -426,4 +451,19 @@ fn set_options(stream: &TcpStream) -> io::Result<()> {
     network::set_write_timeout(stream, WRITE_TIMEOUT)?;
     network::set_max_unsent_bytes(stream, MAX_UNSENT_BYTES)?;
     socket.set_tcp_nodelay(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn medium_frames_use_tcp_only_if_the_peer_is_near_and_no_huge_frame_is_ahead() {
+        for (micros, ahead, expected) in [(200, 0, true), (200, 1, false), (20_000, 0, false)] {
+            let round_trip = Duration::from_micros(micros);
+            assert_eq!(prefers_tcp(40_000, round_trip, ahead), expected);
+            assert_eq!(prefers_tcp(MAX_MEDIUM_BYTES, round_trip, ahead), expected);
+            assert!(prefers_tcp(MAX_MEDIUM_BYTES + 1, round_trip, ahead));
+        }
+    }
 }
