@@ -64,6 +64,9 @@ bench-sharing: $(if $(MEASURE),,install-wheel) ## measure how bulk work and clie
 bench-large: $(if $(MEASURE),,install-wheel) ## measure a gateway's memory and the latency of small requests beside four videos (needs curl)
 	PYTHONPATH=tests $(PYTHON) bench/large_files.py $(or $(MEASURE),$(VENV)) $(LARGE_ARGS)
 
+bench-hosts: $(if $(MEASURE),,install-wheel) $(REFERENCE)/.installed target/autoscaling-venv/.installed ## compare the cluster with MOSEC behind nginx, as if on two hosts (needs wrk, nginx, unshare and ip)
+	PYTHONPATH=bench:tests $(PYTHON) bench/hosts/compare.py --mosec $(REFERENCE) --ray target/autoscaling-venv $(or $(MEASURE),$(VENV)) $(HOSTS_ARGS)
+
 bench-link: $(if $(MEASURE),,install-wheel) $(REFERENCE)/.installed ## count the packets, system calls and wake-ups of a request (needs wrk and strace)
 	$(PYTHON) bench/request_cost.py --mosec $(REFERENCE)/bin/python $(addsuffix /bin/python,$(or $(MEASURE),$(VENV))) $(LINK_ARGS)
 

@@ -36,21 +36,29 @@ def main() -> int:
         type=int,
         help="run the agent in another network namespace, as if on another host, with this MTU (needs root)",
     )
+    parser.add_argument("--drop-udp", action="store_true", help="with --mtu, let only TCP leave the agent's namespace")
     options = parser.parse_args()
+    if options.drop_udp and not options.mtu:
+        parser.error("--drop-udp requires --mtu")
     if options.mtu and os.geteuid() != 0:
         parser.error("--mtu creates a network namespace, which requires root")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with contextlib.suppress(KeyboardInterrupt), running(options.port, options.gateways, options.mtu) as cluster:
+    with (
+        contextlib.suppress(KeyboardInterrupt),
+        running(options.port, options.gateways, options.mtu, options.drop_udp) as cluster,
+    ):
         print(cluster.deploy(options.script, cwd=None), file=sys.stderr)
         signal.pause()
     return 0
 
 
 @contextlib.contextmanager
-def running(port: int, gateways: int = 1, mtu: int | None = None) -> Iterator[kit.Cluster]:
+def running(port: int, gateways: int = 1, mtu: int | None = None, drop_udp: bool = False) -> Iterator[kit.Cluster]:
     """Starts a cluster. Each process has its own IP address, so that all of them can use `port`."""
     with kit.Cluster(env={name: value for name, value in os.environ.items() if name.startswith("MOSEC_")}) as cluster:
         member, agent, launcher = add_namespace(cluster, mtu) if mtu else (CONTROL_PLANE_ADDRESS, AGENT_ADDRESS, [])
+        if launcher and drop_udp:
+            subprocess.run([*launcher, "ip", "rule", "add", "ipproto", "udp", "blackhole"], check=True)
         cluster.addresses |= {"member-1": f"{member}:{port}", "agent-1": f"{agent}:0"}
         cluster.admin_addresses["agent-1"] = f"{agent}:{port}"
         output = {"stdout": None, "stderr": None}

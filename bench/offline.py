@@ -1,8 +1,12 @@
 """Keeps Ray from the network, because it looks for cloud metadata and other hosts by default."""
 
+import contextlib
 import os
 import subprocess
 import sys
+import tempfile
+import threading
+from collections.abc import Callable
 from pathlib import Path
 
 # Names the namespace that `leave_network` has created.
@@ -43,6 +47,27 @@ def prepare_for_ray() -> None:
     (RAY_HOME / "ray_bootstrap_config.yaml").write_text("{}\n")
     os.environ.setdefault("XDG_CACHE_HOME", str(Path.home() / ".cache"))  # has the downloaded models
     os.environ["HOME"] = str(RAY_HOME)
+
+
+def serve_with_ray(application: Callable[[], object], port: int, replicas: int) -> None:
+    """Serves until SIGTERM, with the settings that the manual of Ray Serve gives for high throughput."""
+    prepare_for_ray()
+    os.environ.update(
+        RAY_SERVE_THROUGHPUT_OPTIMIZED="1",
+        RAY_SERVE_ENABLE_HA_PROXY="1",
+        RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S="60",  # for the start on a small machine
+        RAY_task_events_report_interval_ms="0",  # only the dashboard needs these events
+    )
+    import ray
+    from ray import serve
+
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as logs, contextlib.ExitStack() as cleanup:
+        cleanup.callback(ray.shutdown)
+        # Each replica reserves one processor.
+        ray.init("local", num_cpus=replicas, include_dashboard=False, log_to_driver=False, _temp_dir=logs)
+        serve.start(http_options={"host": "127.0.0.1", "port": port})
+        serve.run(application())
+        threading.Event().wait()  # Ray turns SIGTERM into SystemExit
 
 
 def keep_idle_processes(count: int, modules: str) -> int:

@@ -40,6 +40,7 @@ PARTS = {
     "mosec.runner": "worker",
     "multiprocessing.spawn": "worker",  # MOSEC
     "ray::ServeReplica": "worker",
+    "nginx\0": "nginx",
     "/haproxy\0": "gateway",  # Ray Serve
 }
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")

@@ -1,13 +1,10 @@
 """The application of service.py on Ray Serve, with the settings that its manual gives for high throughput."""
 
 import argparse
-import contextlib
 import os
-import tempfile
-import threading
 from typing import Any
 
-from offline import prepare_for_ray
+from offline import serve_with_ray
 from patterns import AMOUNTS, MAX_BATCH_SIZE, respond
 
 
@@ -47,24 +44,8 @@ def main() -> None:
     parser.add_argument("--batches", action="store_true", help="use serve.batch in the callees")
     parser.add_argument("--actor-calls", action="store_true", help="send calls through Ray Core instead of gRPC")
     options = parser.parse_args()
-    prepare_for_ray()
-    os.environ.update(
-        RAY_SERVE_THROUGHPUT_OPTIMIZED="1",
-        RAY_SERVE_ENABLE_HA_PROXY="1",
-        RAY_SERVE_USE_GRPC_BY_DEFAULT="0" if options.actor_calls else "1",
-        RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S="60",  # for the start on a small machine
-        RAY_task_events_report_interval_ms="0",  # only the dashboard needs these events
-    )
-    import ray
-    from ray import serve
-
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as logs, contextlib.ExitStack() as cleanup:
-        cleanup.callback(ray.shutdown)
-        # Each replica reserves one processor.
-        ray.init("local", num_cpus=len(AMOUNTS) + 1, include_dashboard=False, log_to_driver=False, _temp_dir=logs)
-        serve.start(http_options={"host": "127.0.0.1", "port": options.port})
-        serve.run(application(options.batches))
-        threading.Event().wait()  # Ray turns SIGTERM into SystemExit
+    os.environ["RAY_SERVE_USE_GRPC_BY_DEFAULT"] = "0" if options.actor_calls else "1"
+    serve_with_ray(lambda: application(options.batches), options.port, replicas=len(AMOUNTS) + 1)
 
 
 if __name__ == "__main__":

@@ -37,6 +37,12 @@ PARTS = {
     "starts-spare": Part(f"{_STARTS} --spare --no-memory", 145, "--rounds 3", smoke="--rounds 1"),
     "echo": Part(f"{_RUN} echo", 95, "--connections 1 16 --rounds 3 --seconds 2", smoke=f"--connections 1 {_ONCE}"),
     "payloads": Part(f"{_RUN} upload transfer --connections 8", 130, "--rounds 2 --seconds 2", smoke=_ONCE),
+    "hosts": Part(
+        f"{_PYTHON} bench/hosts/compare.py {{wheel}} --mosec target/reference-venv {_RAY}",
+        320,
+        full="--sizes 100B 30kB 100kB 250kB 1MiB --rounds 15",
+        smoke="--sizes 100kB --rounds 1",
+    ),
     "model": Part(
         f"{_EMBEDDINGS} single --litserve {{models}}/bin/python --mosec {_REFERENCE}",
         310,
