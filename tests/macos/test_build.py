@@ -14,7 +14,7 @@ import pytest
 from kit import ROOT
 
 HERE = Path(__file__).parent
-BUILD = ROOT / "target/macos"
+STUBS = ROOT / "target/macos/stubs"
 SYMBOLS = {name: set(text.split()) for name, text in tomllib.loads((HERE / "symbols.toml").read_text()).items()}
 
 
@@ -25,15 +25,20 @@ def run(*command: str | Path) -> str:
     return done.stdout + done.stderr
 
 
-@pytest.fixture(scope="module", autouse=True)
-def frameworks() -> None:
-    """Describes the frameworks to the linker, because zig has none."""
-    for name in SYMBOLS.keys() - {"libSystem"}:
-        stub = BUILD / f"frameworks/{name}.framework/{name}.tbd"
+def write_stubs() -> None:
+    """Describes Apple's libraries to the linker, in place of the SDK."""
+    # Rust also asks for these, whose functions are in libSystem or not used.
+    for name in (*SYMBOLS, "libc", "libm", "libiconv"):
+        if name.startswith("lib"):
+            stub, library = STUBS / f"{name}.tbd", "/usr/lib/libSystem.B.dylib"
+        else:
+            stub = STUBS / f"{name}.framework/{name}.tbd"
+            library = f"/System/Library/Frameworks/{name}.framework/Versions/A/{name}"
+        names = ", ".join(f"_{symbol}" for symbol in SYMBOLS.get(name, ()))
         stub.parent.mkdir(parents=True, exist_ok=True)
         stub.write_text(
-            "--- !tapi-tbd\ntbd-version: 4\ntargets: [ arm64-macos ]\n"
-            f"install-name: '/System/Library/Frameworks/{name}.framework/Versions/A/{name}'\n...\n"
+            f"--- !tapi-tbd\ntbd-version: 4\ntargets: [ arm64-macos ]\ninstall-name: {library}\n"
+            f"exports:\n  - targets: [ arm64-macos ]\n    symbols: [ {names} ]\n...\n"
         )
 
 
@@ -42,6 +47,7 @@ def extension(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     out = tmp_path_factory.mktemp("wheel")
     # With the features of the tests, both builds share the results of build scripts.
     features = "--features=extension-module,shared-with-tests"
+    write_stubs()
     run("maturin", "build", "--profile=dev", features, "--compression-method=stored", "--out", out)
     [wheel] = out.glob("*-cp311-abi3-macosx_11_0_arm64.whl")
     with zipfile.ZipFile(wheel) as archive:
@@ -60,7 +66,7 @@ def test_the_workspace_and_its_tests_compile_without_warnings() -> None:
 
 
 def test_the_wheel_has_an_extension_for_apple_silicon(extension: Path) -> None:
-    assert "mach-o arm64" in run("llvm-objdump", "--file-headers", extension)
+    assert "Mach-O arm64" in run("llvm-readobj", "--file-header", extension)
     assert "PyInit__native" in symbols(extension, "--defined-only", "--extern-only")
 
 
