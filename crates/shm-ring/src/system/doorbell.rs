@@ -10,11 +10,7 @@ use rustix::io::Errno;
 use super::is_portable;
 
 /// On macOS, the timeout of `poll` is a number of milliseconds with 31 bits.
-const MAX_WAIT_SECONDS: i64 = if cfg!(target_os = "macos") {
-    2_000_000
-} else {
-    i64::MAX
-};
+const MAX_WAIT_SECONDS: i64 = 2_000_000;
 
 /// An eventfd, or a pipe in the portable code. Workers wait for it with `poll`, and the agent with its Tokio runtime.
 #[derive(Debug)]
