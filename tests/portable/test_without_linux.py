@@ -7,10 +7,12 @@ import json
 import os
 import re
 import signal
+import socket
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import psutil
 import pytest
 from kit import PROGRAMS, ROOT, Cluster, call, fetch, fetch_text, free_address, is_running, read_metric
 
@@ -79,6 +81,7 @@ def check_requests(box, url):
 def check_crash_and_stop(box, url, daemon):
     worker, child = call(f"{url}/echo", "child")
     assert "eventfd" not in " ".join(map(os.path.realpath, Path(f"/proc/{worker}/fd").iterdir()))
+    assert {each.type for each in psutil.Process(worker).net_connections("unix")} == {socket.SOCK_STREAM}
     os.kill(worker, signal.SIGKILL)
     box.wait_until(lambda: not is_running(child), "that the agent ends the child")
     pids = call(f"{url}/echo", "child")

@@ -1,6 +1,6 @@
 """Runs a command without the file systems and system calls of Linux that macOS lacks. Needs its own mount namespace.
 
-epoll, eventfd and futex remain, because tokio and the C library use them here instead of their counterparts on macOS.
+epoll, eventfd, futex and pairs of SEQPACKET sockets remain, because tokio and Rust's library need them on Linux.
 """
 
 import ctypes
@@ -25,7 +25,6 @@ REFUSED = {
     "prctl": (157, 167, 0, 0, 0),
     "prlimit(RLIMIT_LOCKS)": (302, 261, 1, ALL_BITS, 10),
     "socket(SEQPACKET)": (41, 198, 1, 0xF, socket.SOCK_SEQPACKET),
-    "socketpair(SEQPACKET)": (53, 199, 1, 0xF, socket.SOCK_SEQPACKET),
     "openat(O_PATH)": (257, 56, 2, os.O_PATH, os.O_PATH),
 }
 LOAD, AND, JUMP_IF_EQUAL, RETURN = 0x20, 0x54, 0x15, 6
