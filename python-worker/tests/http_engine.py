@@ -215,7 +215,10 @@ class Handler(BaseHTTPRequestHandler):
     def respond_to_child(self) -> None:
         """Starts a process in a session of its own and without an environment, and creates a file."""
         script = "trap '' TERM; " * (self.argument == "stubborn") + "echo; exec sleep 1000"
-        child = subprocess.Popen(["sh", "-c", script], stdout=subprocess.PIPE, start_new_session=True, env={})
+        # The code for macOS finds such a process only by this variable.
+        is_portable = sys.platform != "linux" or os.environ.get("MOSEC_TEST_PORTABLE") == "1"
+        env = {"MOSEC_INTERNAL_MARK": os.environ["MOSEC_INTERNAL_MARK"]} if is_portable else {}
+        child = subprocess.Popen(["sh", "-c", script], stdout=subprocess.PIPE, start_new_session=True, env=env)
         assert child.stdout is not None
         child.stdout.readline()
         path = os.path.join(os.environ["TMPDIR"], "left")

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from kit import Cluster
+from kit.process import IS_PORTABLE
 
 pytest.register_assert_rewrite("calls.support")
 from calls.support import Hold, Pipeline  # noqa: E402
@@ -17,12 +18,12 @@ def holds(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def start_cluster(holds: Path) -> Iterator[Cluster]:
-    """A cluster with two agents. The first has a GPU, and the second isolates its pipelines."""
+    """A cluster with two agents. The first has a GPU, and the second isolates its pipelines if it can."""
     with Cluster() as cluster:
         cluster.start_member()
         cluster.start_agent(1, "--gpu=declared:1GiB")
         flags = ["--isolation=required", f"--data-dir={cluster.directory}/data", f"--worker-write={holds}"]
-        cluster.start_agent(2, *flags, env={"HOME": cluster.directory})
+        cluster.start_agent(2, *([] if IS_PORTABLE else flags), env={"HOME": cluster.directory})
         cluster.start_gateway()
         cluster.wait_until_ready()
         yield cluster
