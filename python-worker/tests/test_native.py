@@ -59,7 +59,7 @@ def test_stubs_match_the_module() -> None:
     for name, value in vars(native).items():
         if name.startswith("__"):
             continue
-        built[name] = None if isinstance(value, type) else parameters(value)
+        built[name] = None if isinstance(value, type | bool) else parameters(value)
         for member in vars(value) if isinstance(value, type) else ():
             if not member.startswith("__"):
                 built[f"{name}.{member}"] = parameters(getattr(value, member))
