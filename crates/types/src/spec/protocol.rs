@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{PipelineSpec, Problems, RouteSpec};
+use super::{PipelineSpec, Problems};
 use crate::units::parse_choice;
 
 /// Precedes the name of a model in the path of its route.
@@ -56,14 +56,6 @@ impl<'a> Target<'a> {
             _ => return None,
         };
         Some(Self { name, version, call })
-    }
-}
-
-impl RouteSpec {
-    /// Returns whether the protocol of this route answers requests for `path`.
-    pub(super) fn has_call(&self, path: &str) -> bool {
-        let name = self.protocol.and(self.path.strip_prefix(TENSOR_MODELS_PATH));
-        Target::parse(path).is_some_and(|it| Some(it.name) == name && matches!(it.version, "" | "1"))
     }
 }
 

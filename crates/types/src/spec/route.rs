@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Problems, Protocol, optional_millis};
+use super::protocol::{Protocol, TENSOR_MODELS_PATH, Target};
+use super::{Problems, optional_millis};
 use crate::id::StageIndex;
 
 /// Position of a route in its pipeline, counted from zero.
@@ -77,6 +78,12 @@ pub struct JobSpec {
 }
 
 impl RouteSpec {
+    /// Returns whether the protocol of this route answers requests for `path`.
+    pub(super) fn has_call(&self, path: &str) -> bool {
+        let name = self.protocol.and(self.path.strip_prefix(TENSOR_MODELS_PATH));
+        Target::parse(path).is_some_and(|it| Some(it.name) == name && matches!(it.version, "" | "1"))
+    }
+
     pub(super) fn validate(&self, at: &str, stages: usize, problems: &mut Problems) {
         let path = format!("{at}.path");
         problems.check(
