@@ -1,4 +1,4 @@
-//! Tests of links. Those in `suite` run with each transport. The others need QUIC, QUIC and TCP, or TCP alone.
+//! Tests of links. Those in `suite` run with each transport. The others need QUIC, QUIC and TCP, or only TCP.
 #![allow(clippy::unwrap_used)] // clippy does not recognize helpers of tests
 
 mod quic;

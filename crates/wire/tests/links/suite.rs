@@ -1,4 +1,4 @@
-//! Tests that run with links in memory, over QUIC, over QUIC and TCP, and over TCP alone.
+//! Tests that run with links in memory, over QUIC, over QUIC and TCP, and without UDP.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Links over TCP alone, through a port that is forwarded like that of an SSH tunnel.
+//! Links without UDP, through a port that is forwarded like that of an SSH tunnel.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

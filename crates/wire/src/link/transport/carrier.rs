@@ -1,6 +1,6 @@
 //! Hot path. A TLS connection that carries the QUIC packets of one link, for networks without UDP (ADR 94).
 //!
-//! Each packet follows its length, which has two bytes. Quinn gets an endpoint for this link alone, and one task moves its
+//! Each packet follows its length, which has two bytes. Quinn gets a separate endpoint for this link, and one task moves its
 //! packets in both directions.
 
 use std::convert::Infallible;

@@ -86,11 +86,10 @@ impl QuicConnector {
     pub async fn connect(&self, address: &str, expected: Option<&NodeId>) -> Result<Connection, LinkError> {
         let mut tcp_error = None;
         let attempt = self.connect_to_any(address, expected, Some(&mut tcp_error));
-        let mut reason = match timeout(self.settings.connect_timeout, attempt).await {
-            Ok(Ok(connection)) => return Ok(connection),
-            Ok(Err(ConnectError::Protocol(error))) => return Err(LinkError::Protocol(error)),
-            Ok(Err(ConnectError::Other(reason))) => reason,
-            Err(_) => self.timeout_message(),
+        let mut reason = match attempt.await {
+            Ok(connection) => return Ok(connection),
+            Err(ConnectError::Protocol(error)) => return Err(LinkError::Protocol(error)),
+            Err(ConnectError::Other(reason)) => reason,
         };
         if let Some(cause) = tcp_error {
             reason = format!("{reason}; over TCP: {cause}");
@@ -148,20 +147,21 @@ impl QuicConnector {
         mut tcp_error: Option<&mut Option<String>>,
     ) -> Result<Connection, ConnectError> {
         let mut last_error = ConnectError::Other("the host name has no address".into());
-        let addresses: Vec<_> = tokio::net::lookup_host(address).await?.collect();
+        let timed_out = |_| ConnectError::Other(self.timeout_message());
+        let found = timeout(self.settings.connect_timeout, tokio::net::lookup_host(address));
+        let addresses: Vec<_> = found.await.map_err(timed_out)??.collect();
         // Each address has its share of the time. Otherwise, one that does not respond would use all of it.
         let time_limit = self.settings.connect_timeout / (addresses.len().max(1) as u32);
         for address in addresses {
             let connected = tokio::select! {
                 biased; // prefers UDP if this process was suspended
-                connected = timeout(time_limit, self.connect_to(address, expected, None)) => {
-                    connected.unwrap_or_else(|_| Err(ConnectError::Other(self.timeout_message())))
-                }
+                connected = timeout(time_limit, self.connect_to(address, expected, None)) => connected,
                 Some(carrier) = self.open_carrier(address, time_limit, tcp_error.as_deref_mut()) => {
-                    self.connect_to(address, expected, Some(carrier)).await
+                    // The agent has responded. On a slow line, the rest of the time would never be enough.
+                    timeout(self.settings.connect_timeout, self.connect_to(address, expected, Some(carrier))).await
                 }
             };
-            match connected {
+            match connected.map_err(timed_out).and_then(|connected| connected) {
                 Ok(connection) => return Ok(connection),
                 Err(error) => last_error = error,
             }
