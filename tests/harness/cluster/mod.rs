@@ -380,7 +380,10 @@ impl Cluster {
     /// test.
     pub fn clean_up(mut self) {
         if crate::relay::is_udp_dropped() {
-            let logs = String::from_iter(self.daemons().map(Daemon::log));
+            // Includes the logs of daemons that have stopped.
+            let files = std::fs::read_dir(self.dir()).into_iter().flatten().flatten();
+            let files = files.filter(|file| file.path().extension().is_some_and(|it| it == "log"));
+            let logs = String::from_iter(files.filter_map(|file| std::fs::read_to_string(file.path()).ok()));
             let links = Vec::from_iter(logs.lines().filter(|line| line.contains("link is up")));
             let use_tcp = links.iter().all(|line| line.contains(r#""transport":"tcp""#));
             assert!(use_tcp && !links.is_empty(), "expected links over TCP: {links:?}");
