@@ -13,7 +13,7 @@ pub const MAX_TEXT_BYTES: usize = 512;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Transport {
     Quic,
-    /// TLS and TCP alone, because UDP does not arrive.
+    /// Only TLS and TCP, because UDP does not arrive.
     Tcp,
 }
 

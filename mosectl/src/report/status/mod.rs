@@ -120,7 +120,7 @@ pub(crate) struct NodeReport {
     pub(crate) unreachable: Vec<UnreachableReport>,
     /// Number of all processes that cannot reach its address.
     pub(crate) unreachable_from: u32,
-    /// Number of gateways and agents that reach it over QUIC, and over TCP alone.
+    /// Number of gateways and agents that reach it over QUIC, and only over TCP.
     pub(crate) quic_links: u32,
     pub(crate) tcp_links: u32,
 }
