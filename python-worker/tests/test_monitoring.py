@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 from kit import TIMEOUT, Service, wait_until
+from kit.process import IS_PORTABLE
 
 pytestmark = pytest.mark.slow
 
@@ -110,7 +111,7 @@ def test_memory_of_a_replica_includes_its_engine(service: Service) -> None:
 def test_limit_of_open_files_is_raised(service: Service) -> None:
     for pid in (service.process.pid, json.loads(service.get("/v1/echo")[2])["pid"]):
         soft, hard = resource.prlimit(pid, resource.RLIMIT_NOFILE)
-        assert soft == min(hard, 1 << 20) > OPEN_FILES
+        assert soft == min(hard, 10_240 if IS_PORTABLE else 1 << 20) > OPEN_FILES
 
 
 def test_broken_response_is_logged(tmp_path: Path) -> None:
@@ -130,7 +131,9 @@ def test_killed_processes_leave_no_socket_directories(tmp_path: Path) -> None:
         for fields in service.wait_for_log("worker is ready", 2):
             os.kill(int(fields["pid"]), signal.SIGKILL)
         service.wait_for_log("worker is ready", 4)
+        wait_until(lambda: first.isdisjoint(os.listdir(parent)), "the agent has deleted the old files")
         second = set(os.listdir(parent))
-        assert len(first) == len(second) == 2 and first.isdisjoint(second)
+        # The portable code also has a file for the socket that receives the metrics of the worker.
+        assert len(first) == len(second) == 2 + IS_PORTABLE
         service.process.kill()
         wait_until(lambda: not os.listdir(parent), "the workers have deleted their directories")
