@@ -15,12 +15,16 @@ import time
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from figures import spread, table
+
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.append(str(ROOT / "tests"))
 import kit  # noqa: E402
 
 # The status covers five seconds, and its reports are up to one second old.
 SECONDS = 7
+# Further rounds, which only give the range of a rate.
+EXTRA_SECONDS = (2, 2)
 MIN_GAIN = 1.5
 TOLERANCE = 0.1
 
@@ -53,18 +57,26 @@ def main() -> int:
         with socket.create_server(("127.0.0.1", 0)) as probe:  # post.lua connects to this address
             cluster.addresses["gateway-1"] = f"127.0.0.1:{probe.getsockname()[1]}"
         cluster.start(agents=2)
-        print("| Pipeline | Advice | Requests/s before | After |\n|---|---|--:|--:|")
-        failed = [name for name, case in CASES.items() if only in (None, name) and not run(cluster, name, case)]
+        rows: list[list[str]] = []
+        failed = [name for name, case in CASES.items() if only in (None, name) and not run(cluster, name, case, rows)]
+    print(table(["Pipeline", "Advice", "Requests/s before", "After"], rows, labels=2))
     print(f"\nfailed: {', '.join(failed) or 'none'}", file=sys.stderr)
     return bool(failed)
 
 
-def run(cluster: kit.Cluster, name: str, case: Case) -> bool:
+def run(cluster: kit.Cluster, name: str, case: Case, rows: list[list[str]]) -> bool:
+    """Adds the case to `rows`, and returns whether the advice was right."""
+
+    def rates(first: dict[str, float]) -> str:
+        others = [measure(cluster, name, case.clients, seconds)[0] for seconds in EXTRA_SECONDS]
+        return spread(each["rate"] for each in [first, *others])
+
     print(f"\n{name}, {case.clients} clients", file=sys.stderr)
     deploy(cluster, name, case.stages)
     before, status = measure(cluster, name, case.clients)
+    rates_before = rates(before)
     if not (advice := status["advice"]):
-        print(f"| {name} | none | {before['rate']:.0f} | |")
+        rows.append([name, "none", rates_before, ""])
         error = max(abs(status["load"][key] / before[key] - 1) for key in ["rate", "p50_ms"])
         return not case.expected and error <= TOLERANCE
     print(f"  {advice['problem']}\n  {advice['remedy']} {advice['command'] or ''}", file=sys.stderr)
@@ -77,7 +89,7 @@ def run(cluster: kit.Cluster, name: str, case: Case) -> bool:
         deploy(cluster, name, [each | change if each["name"] == advice["stage"] else each for each in case.stages])
     after, _ = measure(cluster, name, case.clients)
     remedy = f"`{advice['setting']}: {advice['value']}` for `{advice['stage']}`"
-    print(f"| {name} | {remedy} | {before['rate']:.0f} | {after['rate']:.0f} |")
+    rows.append([name, remedy, rates_before, rates(after)])
     return after["rate"] >= MIN_GAIN * before["rate"] and after["p50_ms"] <= before["p50_ms"] / MIN_GAIN
 
 
@@ -87,13 +99,13 @@ def deploy(cluster: kit.Cluster, name: str, stages: list[dict[str, Any]]) -> Non
     cluster.deploy(manifest | {"rollout": {"min_healthy_time": "0s"}})
 
 
-def measure(cluster: kit.Cluster, name: str, clients: int) -> tuple[dict[str, float], Any]:
+def measure(cluster: kit.Cluster, name: str, clients: int, seconds: int = SECONDS) -> tuple[dict[str, float], Any]:
     """Returns the figures of wrk, and the status of the pipeline shortly before wrk ends."""
     request = cluster.directory / "request"
     request.write_text("1")
-    command = ["wrk", "-t1", f"-c{clients}", f"-d{SECONDS}s", f"-s{ROOT}/bench/post.lua", f"{cluster.url}/{name}"]
+    command = ["wrk", "-t1", f"-c{clients}", f"-d{seconds}s", f"-s{ROOT}/bench/post.lua", f"{cluster.url}/{name}"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, env=os.environ | {"REQUEST_FILE": str(request)}) as wrk:
-        time.sleep(SECONDS - 0.3)
+        time.sleep(seconds - 0.3)
         status = cluster.json("status", name)["pipelines"][-1]
         result = json.loads(wrk.communicate()[0].partition(b"RESULT ")[2])
     assert result["bad_status"] == result["broken"] == 0, result

@@ -7,7 +7,7 @@ REPORT_VENVS := $(VENV)/.test $(patsubst %,target/%-venv/.installed,autoscaling 
 
 bench-report: $(if $(MEASURE),,install-wheel) $(REPORT_VENVS) ## measure one commit on a quiet machine, and write bench/REPORT.md and the README's figures
 	PYTHONPATH=bench exec $(PYTHON) -m report $(or $(MEASURE),$(VENV)) $(PARTS) \
-	  $(if $(FULL),--form full) $(if $(SMOKE),--form smoke) $(if $(MINUTES),--minutes $(MINUTES))
+	  $(if $(SMOKE),--form smoke) $(if $(MINUTES),--minutes $(MINUTES))
 
 bench: $(VENV)/.test install-wheel $(REFERENCE)/.installed ## compare performance with MOSEC and FastAPI from PyPI (needs wrk)
 	$(BIN)/python bench/run.py $(BENCH_ARGS)
@@ -26,13 +26,13 @@ bench-calls: $(if $(MEASURE),,install-wheel) target/autoscaling-venv/.installed 
 	PYTHONPATH=bench $(PYTHON) bench/calls/compare.py --ray target/autoscaling-venv $(or $(MEASURE),$(VENV)) $(CALLS_ARGS)
 
 bench-sockets: $(VENV)/.test install-wheel $(REFERENCE)/.installed ## hold 1,000 WebSockets that call a batched model, beside FastAPI
-	PYTHONPATH=tests $(BIN)/python bench/sockets/compare.py $(SOCKETS_ARGS)
+	PYTHONPATH=bench:tests $(BIN)/python bench/sockets/compare.py $(SOCKETS_ARGS)
 
 bench-tensors: $(if $(MEASURE),,install-wheel) $(TENSORS)/.installed $(TRITON)/.complete ## compare tensors over HTTP and gRPC with Triton, and the ONNX worker with ONNX Runtime alone
 	PYTHONPATH=bench:tests $(TENSORS)/bin/python bench/tensors/compare.py $(or $(MEASURE),$(VENV)) $(TENSORS_ARGS)
 
 bench-overload: $(if $(MEASURE),,install-wheel) ## measure the answers in time under overload, for services of many shapes
-	PYTHONPATH=tests $(PYTHON) bench/overload/shapes.py $(or $(MEASURE),$(VENV)) $(OVERLOAD_ARGS)
+	PYTHONPATH=bench:tests $(PYTHON) bench/overload/shapes.py $(or $(MEASURE),$(VENV)) $(OVERLOAD_ARGS)
 
 bench-overload-plot: $(if $(MEASURE),,install-wheel) $(patsubst %,target/%-venv/.installed,autoscaling models reference) ## overload a real model, beside MOSEC, LitServe and Ray Serve (needs unshare and ip)
 	PYTHONPATH=bench $(MODELS)/bin/python bench/overload/peers.py $(or $(MEASURE),$(VENV)) $(OVERLOAD_ARGS)
@@ -56,7 +56,7 @@ bench-fine-tunes: $(if $(MEASURE),,$(MODELS)/.wheel) target/autoscaling-venv/.in
 	PYTHONPATH=bench:tests $(or $(MEASURE),$(MODELS))/bin/python bench/fine_tunes/compare.py $(FINE_TUNES_ARGS)
 
 bench-jobs: $(if $(MEASURE),,install-wheel) target/jobs-venv/.installed $(MODELS)/.installed ## measure bulk work, and compare jobs with Celery (needs redis-server)
-	PYTHONPATH=tests target/jobs-venv/bin/python bench/jobs/compare.py $(or $(MEASURE),$(VENV)) $(JOBS_ARGS)
+	PYTHONPATH=bench:tests target/jobs-venv/bin/python bench/jobs/compare.py $(or $(MEASURE),$(VENV)) $(JOBS_ARGS)
 
 bench-sharing: $(if $(MEASURE),,install-wheel) ## measure how bulk work and clients share a model
 	PYTHONPATH=tests $(or $(MEASURE),$(VENV))/bin/python bench/jobs/sharing.py $(SHARING_ARGS)

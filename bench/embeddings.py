@@ -21,6 +21,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any
 
 import numpy
+from figures import log, ratio, spread, table
 from run import ROOT, RunningServer, ServerError, Workload
 from sentence_transformers import SentenceTransformer
 
@@ -92,7 +93,7 @@ def encode_by_tokens(model: Any, texts: list[str], size: int) -> None:
 
 
 def compare_queries(servers: list[tuple[str, RunningServer]], model: Any, options: argparse.Namespace) -> str:
-    """Measures a list and queries, each alone and beside the other. Returns a table with the medians of the rounds."""
+    """Measures a list and queries, each alone and beside the other. Returns a table."""
     texts = random.Random(0).choices(paragraphs(), k=options.list_size)
     queries = [[text] for text in random.Random(0).sample([text for text in paragraphs() if len(text) <= 80], 10)]
     expected = model.encode(texts, batch_size=min(options.model_batch_sizes))
@@ -118,15 +119,11 @@ def compare_queries(servers: list[tuple[str, RunningServer]], model: Any, option
             alone = statistics.median(ask(server.port, query) for query in queries)
             runs = {mixed: run_list(server.port, mixed) for mixed in (number % 2 == 1, number % 2 == 0)}
             (rate, _), (mixed_rate, waits) = runs[False], runs[True]
-            rounds[name].append((alone, statistics.median(waits), max(waits), rate, mixed_rate / rate))
-    lines = [
-        "| Server | Query alone, ms | Beside the list, p50 ms | Slowest, ms | List alone, texts/s | Share it keeps |",
-        "|---|--:|--:|--:|--:|--:|",
-    ]
-    for name, values in rounds.items():
-        medians = map(statistics.median, zip(*values, strict=True))
-        lines.append("| {} | {:,.0f} | {:,.0f} | {:,.0f} | {:.1f} | {:.2f} |".format(name, *medians))
-    return "\n".join(lines)
+            rounds[name].append((alone, statistics.median(waits), max(waits), mixed_rate / rate))
+            log(f"{name}: {rate:.1f} texts/s for the list alone, and {len(waits)} queries beside it")
+    columns = ["Server", "Query alone, ms", "Beside the list, p50 ms", "Slowest, ms", "Share of the list's rate alone"]
+    styles = [",.0f", ",.0f", ",.0f", ".2f"]
+    return table(columns, ([name, *map(spread, zip(*values, strict=True), styles)] for name, values in rounds.items()))
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -152,12 +149,11 @@ def commands(options: argparse.Namespace) -> dict[str, str]:
         }
     cluster = shlex.join([sys.executable, str(ROOT / "bench/cluster.py"), "{script}", "--port={port}"])
     servers = {name: {"embedded": embedded, "cluster": cluster}[name] for name in options.servers}
-    for peer in ["mosec", "litserve"]:
-        for size in options.peer_batch_sizes if getattr(options, peer) else ():
+    tuning = [f"BATCH_SIZE={CLIENTS}", f"ENCODE_SIZE={min(options.model_batch_sizes)}"]
+    for peer in filter(vars(options).get, ["mosec", "litserve"]):
+        for size in options.peer_batch_sizes:
             servers[f"{peer}, batches of {size}"] = peer_command(options, peer, f"BATCH_SIZE={size}")
-    if options.mosec:
-        tuning = [f"BATCH_SIZE={CLIENTS}", f"ENCODE_SIZE={min(options.model_batch_sizes)}"]
-        servers["tuned mosec"] = peer_command(options, "mosec", *tuning)
+        servers[f"tuned {peer}"] = peer_command(options, peer, *tuning)
     return servers
 
 
@@ -216,25 +212,10 @@ def check(bodies: list[bytes], requests: list[list[str]], expected: Any) -> None
 
 
 def format_table(rates: dict[str, list[float]], latencies: dict[str, list[float]]) -> str:
-    """Formats the medians of the rounds. Each ratio compares rates of the same round."""
-
-    def ratio(name: str, prefixes: tuple[str, ...]) -> str:
-        others = [values for other, values in rates.items() if other.startswith(prefixes)]
-        if not others:
-            return ""
-        best = max(others, key=statistics.median)
-        ratios = [own / other for own, other in zip(rates[name], best, strict=True)]
-        return f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
-
-    lines = [
-        "| Server | Texts/s | Against `encode` alone | Against the best use alone | Against untuned peers | p50 ms |",
-        "|---|--:|--:|--:|--:|--:|",
-    ]
-    for name, values in rates.items():
-        p50 = f"{statistics.median(latencies[name]) * 1000:,.0f}" if name in latencies else ""
-        ratios = [ratio(name, others) for others in [("model alone, batches",), ("model",), ("mosec", "litserve")]]
-        lines.append(f"| {name} | {statistics.median(values):.1f} | {' | '.join(ratios)} | {p50} |")
-    return "\n".join(lines)
+    alone = max((values for name, values in rates.items() if name not in latencies), key=statistics.median)
+    p50 = {name: f"{statistics.median(values) * 1000:,.0f}" for name, values in latencies.items()}
+    rows = ([name, spread(values, ".1f"), ratio(values, alone), p50.get(name, "")] for name, values in rates.items())
+    return table(["Server", "Texts/s", "Against the best use alone", "p50, ms"], rows)
 
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cluster import AGENT_ADDRESS, running
+from figures import spread, table
 from run import ROOT, RunningServer, Workload, metric, post, run_wrk, small_object
 
 sys.path.append(str(ROOT / "tests"))
@@ -45,18 +46,15 @@ def main() -> int:
     parser.add_argument("--only", choices=["burst", "steady"])
     options = parser.parse_args()
     if options.only != "steady":
-        print("| gateways | requests per batch | burst | lone request |\n|--:|--:|--:|--:|")
-        for gateways in sorted({1, 2, options.gateways}):
-            size, burst, lone = measure_bursts(gateways, options.bursts)
-            print(f"| {gateways} | {size:.1f} | {burst * 1000:.0f} ms | {lone * 1000:.0f} ms |")
-        print()
+        rows = ([count, *measure_bursts(count, options.bursts)] for count in sorted({1, 2, options.gateways}))
+        print(table(["Gateways", "Requests per batch", "Burst, ms", "Lone request, ms"], rows))
     if options.only != "burst":
         compare_steady_load(options)
     return 0
 
 
-def measure_bursts(gateways: int, bursts: int) -> tuple[float, float, float]:
-    """Returns the mean size of the batches, and the median seconds of a burst and of a lone request."""
+def measure_bursts(gateways: int, bursts: int) -> tuple[str, str, str]:
+    """Returns the mean size of the batches, and the milliseconds of a burst and of a lone request."""
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     with running(port, gateways) as cluster, ThreadPoolExecutor(BURST_CLIENTS) as pool:
@@ -67,14 +65,13 @@ def measure_bursts(gateways: int, bursts: int) -> tuple[float, float, float]:
 
         def send(clients: int) -> tuple[list[int], float]:
             start = time.perf_counter()
-            return list(pool.map(ask, range(clients))), time.perf_counter() - start
+            return list(pool.map(ask, range(clients))), (time.perf_counter() - start) * 1000
 
         kit.wait_until(lambda: send(BURST_CLIENTS), "responses of all gateways", ignore=(OSError,))
         results = [(*send(BURST_CLIENTS), send(1)[1]) for _ in range(bursts)]
     sizes, burst, lone = zip(*results, strict=True)
     # Each request reports the size of its batch, so the harmonic mean is the mean over batches.
-    size = statistics.harmonic_mean([size for batch in sizes for size in batch])
-    return size, statistics.median(burst), statistics.median(lone)
+    return spread(map(statistics.harmonic_mean, sizes), ".1f"), spread(burst), spread(lone)
 
 
 def compare_steady_load(options: argparse.Namespace) -> None:
@@ -83,11 +80,8 @@ def compare_steady_load(options: argparse.Namespace) -> None:
         for gateways, results in rounds.items():
             results.append(measure(gateways, options.connections, options.seconds))
             print(f"{gateways} gateways: {results[-1]}", file=sys.stderr)
-    sizes = {gateways: statistics.median(size for size, _ in results) for gateways, results in rounds.items()}
-    print("| gateways | requests per batch | workers busy |\n|--:|--:|--:|")
-    for gateways, results in rounds.items():
-        busy = statistics.median(busy for _, busy in results)
-        print(f"| {gateways} | {sizes[gateways]:.1f} ({sizes[gateways] / sizes[1]:.2f}x) | {busy:.0%} |")
+    rows = ([count, *map(spread, zip(*results, strict=True), [".1f", ".0%"])] for count, results in rounds.items())
+    print(table(["Gateways", "Requests per batch", "Workers busy"], rows))
 
 
 def measure(gateways: int, connections: int, seconds: float) -> Result:

@@ -10,7 +10,6 @@ import contextlib
 import json
 import random
 import shlex
-import statistics
 import sys
 import tempfile
 import time
@@ -19,6 +18,7 @@ from pathlib import Path
 
 from cluster import kit
 from counting_model import LAST_NUMBER, CountingModel, add_size_options, continuation
+from figures import ratio, spread, table
 from run import ROOT, RunningServer, ServerError, Workload
 
 PATH = "/v1/chat/completions"
@@ -42,14 +42,14 @@ def main() -> None:
     with start_servers(CountingModel(options.layers, options.width)) as servers:
         rates = take_turns(servers, tokens_per_second, options.seconds * 5 / 6)
 
-    print(f"| server | first token ms, 1 stream | above engine | tokens/s, {STREAMS} streams | of engine |")
-    print("|---|--:|--:|--:|--:|")
-    for name in servers:
-        added = [ours - alone for ours, alone in zip(delays[name], delays["engine"], strict=True)]
-        shares = [100 * ours / alone for ours, alone in zip(rates[name], rates["engine"], strict=True)]
-        delay, rate = statistics.median(delays[name]), statistics.median(rates[name])
-        print(f"| {name} | {delay:.2f} | {quartiles(added, '{:.2f}')} | {rate:.0f} | {quartiles(shares, '{:.1f}%')} |")
-    print(f"\nMedians and quartiles of {len(added)} and {len(shares)} rounds. All tokens were correct.")
+    rows = (
+        [name, spread(delays[name], ".2f"), spread(rates[name]), ratio(rates[name], rates["engine"])]
+        for name in servers
+    )
+    print(
+        table(["Server", "First token of 1 stream, ms", f"Tokens/s of {STREAMS} streams", "Against the engine"], rows)
+    )
+    print(f"The times are from {len(delays['engine'])} rounds, and the rates from {len(rates['engine'])}.")
 
 
 @contextlib.contextmanager
@@ -75,11 +75,11 @@ def start_servers(model: CountingModel) -> Iterator[dict[str, Address]]:
 def take_turns(
     servers: dict[str, Address], measure: Callable[[Address], Coroutine[None, None, float]], seconds: float
 ) -> dict[str, list[float]]:
-    """Returns the result of each round by server. The first round warms up, and at least two others follow."""
+    """Returns the result of each round by server. The first round warms up, and at least three others follow."""
     results: dict[str, list[float]] = {name: [] for name in servers}
     deadline = time.monotonic() + seconds
     with asyncio.Runner() as runner:
-        while time.monotonic() < deadline or len(results["engine"]) < 3:
+        while time.monotonic() < deadline or len(results["engine"]) < 4:
             for name in random.sample(list(servers), len(servers)):
                 results[name].append(runner.run(asyncio.wait_for(measure(servers[name]), TIMEOUT)))
     return {name: values[1:] for name, values in results.items()}
@@ -128,11 +128,6 @@ async def generate(address: Address, tokens: int) -> float:
 def request_body(after: int, tokens: int) -> bytes:
     messages = [{"role": "user", "content": f"after {after}"}]
     return json.dumps({"messages": messages, "max_tokens": tokens, "stream": True}).encode()
-
-
-def quartiles(values: list[float], template: str) -> str:
-    low, median, high = map(template.format, statistics.quantiles(values, method="inclusive"))
-    return f"{median} ({low} to {high})"
 
 
 if __name__ == "__main__":

@@ -11,12 +11,12 @@ import ctypes
 import errno
 import re
 import shlex
-import statistics
 import struct
 import tempfile
 from http.client import HTTPConnection
 from pathlib import Path
 
+from figures import spread, table
 from run import WORKLOADS, RunningServer
 
 SHORT_RUN, LONG_RUN = 500, 4500
@@ -29,14 +29,9 @@ def main() -> None:
     options = parser.parse_args()
     hide_auxiliary_vector()
     rounds = [[count_per_request(python) for python in options.pythons] for _ in range(options.rounds)]
-    print("| Python | gateway and agent | worker |\n|---|--:|--:|")
-    for python, *results in zip(options.pythons, *rounds, strict=True):
-        server, worker = map(summarize, zip(*results, strict=True))
-        print(f"| {python} | {server} | {worker} |")
-
-
-def summarize(counts: tuple[float, ...]) -> str:
-    return f"{statistics.median(counts):,.0f} ({min(counts):,.0f} to {max(counts):,.0f})"
+    builds = zip(options.pythons, *rounds, strict=True)
+    rows = ([python, *map(spread, zip(*results, strict=True))] for python, *results in builds)
+    print(table(["Build", "Gateway and agent", "Worker"], rows))
 
 
 def count_per_request(python: str) -> list[float]:

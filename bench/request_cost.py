@@ -1,6 +1,6 @@
 """Counts the packets, system calls, wake-ups and page faults of one request in each process of a cluster.
 
-All servers run at the same time and get their load in turns, so that their rates can be compared. System calls are
+All servers run at the same time and get their load in turns, and the log compares their rates. System calls are
 counted in a further turn, because strace slows a server down. Packets are those of the whole host.
 Needs wrk and strace.
 """
@@ -15,8 +15,8 @@ import tempfile
 from collections import Counter, defaultdict
 from dataclasses import dataclass
 from pathlib import Path
-from statistics import median
 
+from figures import log, ratio, spread, table
 from run import ROOT, WORKLOADS, RunningServer, ServerError, run_wrk
 
 CONNECTIONS = {"echo": 1, "upload": 8}
@@ -61,7 +61,7 @@ def compare(commands: dict[str, list[str]], service: str, connections: int, roun
                 turns[name].append(measure(server, connections))
         calls = {name: count_calls(server, connections) for name, server in servers.items()}
     print(f"### {service}, connections: {connections}\n")
-    print_servers(turns)
+    log_servers(turns)
     print_processes(turns, calls)
 
 
@@ -115,29 +115,28 @@ def count_calls(server: RunningServer, connections: int) -> dict[str, dict[str, 
         }
 
 
-def print_servers(turns: dict[str, list[Turn]]) -> None:
-    print("| server | requests/s | ratio in the same round | UDP packets | TCP packets |\n|---|--:|--:|--:|--:|")
-    first = next(iter(turns.values()))
+def log_servers(turns: dict[str, list[Turn]]) -> None:
+    first = [turn.rate for turn in next(iter(turns.values()))]
     for name, own in turns.items():
-        ratios = [turn.rate / other.rate for turn, other in zip(own, first, strict=True)]
-        ratio = f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
-        packets = format_costs(own, "host", ("UDP", "TCP"))
-        print(f"| {name} | {median(turn.rate for turn in own):,.0f} | {ratio} | {packets} |")
-    print()
+        rates = [turn.rate for turn in own]
+        log(f"{name}: {spread(rates)} requests/s, ratio {ratio(rates, first)}")
+        log("  packets:", *(f"{protocol} {format_cost(own, 'host', protocol)}" for protocol in ("UDP", "TCP")))
 
 
 def print_processes(turns: dict[str, list[Turn]], calls: dict[str, dict[str, dict[str, float]]]) -> None:
-    print(f"| server | process | {' | '.join(PROCESS_COUNTERS)} | system calls |\n|---|---|--:|--:|--:|--:|---|")
+    rows = []
     for name, own in turns.items():
         for part in filter(calls[name].__contains__, PARTS):
             counts = sorted(calls[name][part].items(), key=lambda item: -item[1])
-            listed = ", ".join(f"{call} {count:.1f}" for call, count in counts if count >= MIN_CALLS_PER_REQUEST)
-            print(f"| {name} | {part} | {format_costs(own, part, PROCESS_COUNTERS)} | {listed} |")
-    print()
+            log(name, part, {counter: format_cost(own, part, counter) for counter in PROCESS_COUNTERS})
+            log(" ", ", ".join(f"{call} {count:.1f}" for call, count in counts if count >= MIN_CALLS_PER_REQUEST))
+            costs = (format_cost(own, part, counter) for counter in ("wake-ups", "page faults"))
+            rows.append([name, part, *costs, f"{calls[name][part]['total']:.1f}"])
+    print(table(["Server", "Process", "Wake-ups", "Page faults", "System calls, one round"], rows, labels=2))
 
 
-def format_costs(turns: list[Turn], part: str, counters: tuple[str, ...]) -> str:
-    return " | ".join(f"{median(turn.costs[part, counter] for turn in turns):,.1f}" for counter in counters)
+def format_cost(turns: list[Turn], part: str, counter: str) -> str:
+    return spread((turn.costs[part, counter] for turn in turns), ",.1f")
 
 
 if __name__ == "__main__":

@@ -28,6 +28,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import NamedTuple
 
+from figures import spread, table
+
 ROOT = Path(__file__).resolve().parents[1]
 MIB = 1 << 20
 # Maps a text in a process's command line to the part of the server that the process belongs to. Other processes are
@@ -47,6 +49,8 @@ TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 START_TIMEOUT = 300.0
 STOP_TIMEOUT = 15.0
 MEMORY_INTERVAL = 0.5
+# The round of a slow server lasts long enough for about this many requests.
+MIN_REQUESTS = 100
 
 
 def small_object(number: int) -> tuple[bytes, object]:
@@ -183,8 +187,9 @@ def run_round(
                 server.wait_until_ready()
                 server.check_responses()
                 for connections in loads:
-                    run_wrk(server, connections, options.warm_up)
-                    sample = measure(server, connections, options.seconds)
+                    warm_up = run_wrk(server, connections, options.warm_up)
+                    needed = MIN_REQUESTS * warm_up["micros"] / 1e6 / max(1, warm_up["requests"])
+                    sample = measure(server, connections, max(options.seconds, needed))
                     samples.setdefault((service, connections, name), []).append(sample)
                     print(f"{title} c={connections}: {sample}", file=sys.stderr)
         except ServerError as error:  # continue, because a run takes long
@@ -237,10 +242,7 @@ def parse_arguments() -> argparse.Namespace:
 
 
 def commands(options: argparse.Namespace, service: str) -> dict[str, str]:
-    """Returns the commands of the servers to compare, with the placeholders {script} and {port}.
-
-    The ratios in the tables refer to the first server.
-    """
+    """Returns the commands of the servers to compare, with the placeholders {script} and {port}."""
     servers = {}
     if options.mosec:
         servers["mosec"] = shlex.quote(options.mosec) + " {script} --port {port}"
@@ -450,51 +452,20 @@ def to_json(samples: Samples) -> str:
 
 
 def format_table(samples: Samples, service: str) -> str:
-    """Formats the medians of the rounds, with the ratios to the first server in brackets."""
-    lines = [
-        "| connections | server | requests/s | p50 ms | p99 ms | CPU us/request | above embedded | CPU by process | "
-        "peak memory MiB | packets/request | failed |",
-        "|--:|---|--:|--:|--:|--:|--:|---|--:|--:|--:|",
-    ]
-    loads = [(connections, name) for workload, connections, name in samples if workload == service]
-    first: dict[int, str] = {}
-    for connections, name in sorted(loads, key=lambda load: load[0]):
-        rounds = samples[service, connections, name]
-        first.setdefault(connections, name)
-        baseline = samples[service, connections, first[connections]] if name != first[connections] else []
-        embedded = samples.get((service, connections, re.sub("cluster(, MTU .*)?", "embedded", name)))
-        above_embedded = ""
-        if name.startswith("cluster") and embedded:
-            above_embedded = f"{median(rounds, 'cpu') - median(embedded, 'cpu'):+.1f}"
-        cells = [
-            str(connections),
-            name,
-            format_median("{:,.0f}", "rate", rounds, baseline),
-            format_median("{:.2f}", "p50", rounds, baseline),
-            format_median("{:.2f}", "p99", rounds, baseline),
-            format_median("{:.1f}", "cpu", rounds, baseline),
-            above_embedded,
-            format_parts(rounds),
-            format_median("{:.0f}", "memory", rounds, baseline),
-            f"{packets:.2f}" if (packets := median(rounds, "packets")) else "",
-            str(sum(sample.failed for sample in rounds)),
-        ]
-        lines.append(f"| {' | '.join(cells)} |")
-    return "\n".join(lines)
-
-
-def format_median(template: str, field: str, rounds: list[Sample], baseline: list[Sample]) -> str:
-    value = median(rounds, field)
-    reference = median(baseline, field) if baseline else 0
-    return template.format(value) + (f" ({value / reference:.2f}x)" if reference else "")
-
-
-def format_parts(rounds: list[Sample]) -> str:
-    """Formats the CPU time by part of the server, largest first. Omits parts that need almost none."""
-    parts = {part for sample in rounds for part in sample.cpu_by_part}
-    medians = {part: statistics.median(sample.cpu_by_part.get(part, 0) for sample in rounds) for part in parts}
-    ordered = sorted(medians.items(), key=lambda item: -item[1])
-    return ", ".join(f"{part} {value:.1f}" for part, value in ordered if value >= 0.05)
+    """Formats a table for each number of connections. The log and `--json` have the other fields of the samples."""
+    rows: dict[int, list[list[str]]] = {}
+    notes = []
+    for (workload, connections, name), rounds in samples.items():
+        if workload != service:
+            continue
+        rates = spread((sample.rate for sample in rounds), ",.0f" if median(rounds, "rate") >= 100 else ".1f")
+        p99, cpu, memory = (median(rounds, field) for field in ("p99", "cpu", "memory"))
+        rows.setdefault(connections, []).append([name, rates, f"{p99:.2f}", f"{cpu:,.0f}", f"{memory:,.0f}"])
+        if failed := sum(sample.failed for sample in rounds):
+            notes.append(f"Failed requests of {name} (connections: {connections}): {failed:,}.\n")
+    columns = ["Requests/s", "p99, ms", "CPU, µs/request", "Peak memory, MiB"]
+    tables = [table([f"Connections: {load}", *columns], rows[load]) for load in sorted(rows)]
+    return "\n".join(tables + notes).rstrip()
 
 
 def median(samples: list[Sample], field: str) -> float:

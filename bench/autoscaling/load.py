@@ -36,10 +36,13 @@ class Step:
     end: float
 
     def arrivals(self, seed: int) -> list[float]:
-        """Returns random times for requests. Each phase has exactly its mean rate."""
+        """Returns the times of the requests. Each phase has exactly its mean rate.
+
+        They are random only from the step on, because an earlier burst would let a server grow in advance.
+        """
         generator = random.Random(seed)
-        phases = [(0.0, self.rise, LOW_RATE), (self.rise, self.fall, HIGH_RATE), (self.fall, self.end, LOW_RATE)]
-        return sorted(
+        phases = [(self.rise, self.fall, HIGH_RATE), (self.fall, self.end, LOW_RATE)]
+        return [number / LOW_RATE for number in range(round(self.rise * LOW_RATE))] + sorted(
             generator.uniform(start, end) for start, end, rate in phases for _ in range(round((end - start) * rate))
         )
 
@@ -70,6 +73,9 @@ class Record:
                 if len(pids) == NEEDED_REPLICAS:
                     return request.finished - since
         return math.inf
+
+    def replicas_before(self, moment: float) -> int:
+        return [count for at, count in self.replicas if at < moment][-1]
 
     def replica_seconds(self, until: float) -> float:
         return sum(count * max(0, min(end, until) - start) for (start, count), (end, _) in pairwise(self.replicas))

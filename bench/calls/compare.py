@@ -15,10 +15,10 @@ from pathlib import Path
 
 from offline import leave_network
 from patterns import expected
-from run import ROOT, Samples, Workload, format_table, median, run_round
+from run import ROOT, Samples, Workload, format_table, run_round
 
 CONNECTIONS = {"chain": (1, 32), "fan-out": (1, 4)}
-RAY_FLAGS = {"Ray Serve": "", "Ray Serve, batches": "--batches", "Ray Serve, actor calls": "--actor-calls"}
+RAY_FLAGS = {"gRPC": "", "batches": "--batches", "actor-calls": "--actor-calls"}
 
 
 def main() -> int:
@@ -34,8 +34,6 @@ def main() -> int:
             is_complete &= run_round(samples, number, pattern, workload, loads, commands(options), options)
     for pattern in options.patterns:
         print(f"### {pattern}\n\n{format_table(samples, pattern)}\n")
-        if is_complete:
-            print_best_rates(samples, pattern, list(commands(options)))
     return int(not is_complete or any(sample.failed for rounds in samples.values() for sample in rounds))
 
 
@@ -43,6 +41,7 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("builds", metavar="VENV", type=Path, nargs="+", help="environment with a wheel of this project")
     parser.add_argument("--ray", metavar="VENV", type=Path, required=True, help="environment with Ray Serve")
+    parser.add_argument("--ray-forms", nargs="+", choices=RAY_FLAGS, default=list(RAY_FLAGS))
     parser.add_argument("--patterns", nargs="+", choices=CONNECTIONS, default=list(CONNECTIONS))
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=int, default=10, help="length of each measurement")
@@ -67,24 +66,12 @@ def commands(options: argparse.Namespace) -> dict[str, str]:
         return shlex.join(map(str, [venv.absolute() / "bin/python", *arguments, "--port", "{port}"]))
 
     ray = python(options.ray, ROOT / "bench/calls/ray_service.py")
-    servers = {name: f"{ray} {flags}" for name, flags in RAY_FLAGS.items()}
+    servers = {f"Ray Serve, {form}": f"{ray} {RAY_FLAGS[form]}" for form in options.ray_forms}
     for venv in options.builds:
         suffix = f", {venv}" if len(options.builds) > 1 else ""
         servers[f"embedded{suffix}"] = python(venv, "{script}")
         servers[f"cluster{suffix}"] = python(venv, ROOT / "bench/cluster.py", "{script}")
     return servers
-
-
-def print_best_rates(samples: Samples, pattern: str, names: list[str]) -> None:
-    """Compares each server at its best number of connections with the fastest form of Ray Serve."""
-    best = {name: max(median(samples[pattern, load, name], "rate") for load in CONNECTIONS[pattern]) for name in names}
-    ray = max(RAY_FLAGS, key=lambda name: best[name])
-    for name in names:
-        if name not in RAY_FLAGS and best[ray]:
-            print(
-                f"- {name}: {best[name]:,.1f} requests/s, {best[name] / best[ray]:.1f}x the {best[ray]:,.1f} of {ray}"
-            )
-    print()
 
 
 if __name__ == "__main__":

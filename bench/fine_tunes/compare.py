@@ -19,6 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
+from figures import spread, table
 from offline import leave_network_with_model
 from run import ROOT, START_TIMEOUT, RunningServer, ServerError, Workload
 
@@ -68,14 +69,12 @@ def main() -> None:
         wait_for_replicas(Path(adapters), REPLICAS * len(servers))
         for server in servers.values():
             measure(server, expected, options.clients[0], options.warm_up, seed=-1)
-        print("| clients | server | requests/s | range | p50 ms | p99 ms | mean batch | requests that load |")
-        print("|--:|---|--:|--:|--:|--:|--:|--:|")
         for clients in options.clients:
             rounds: dict[str, list[list[Answer]]] = {name: [] for name in servers}
             for seed in range(options.rounds):
                 for name in list(servers)[:: -1 if seed % 2 else 1]:
                     rounds[name].append(measure(servers[name], expected, clients, options.seconds, seed))
-            print_rows(clients, rounds, options.seconds)
+            print_table(clients, rounds, options.seconds)
 
 
 def command(name: str, options: argparse.Namespace) -> str:
@@ -129,18 +128,16 @@ def measure(server: RunningServer, expected: Expected, clients: int, seconds: fl
         return [answer for answers in threads.map(run_client, range(clients)) for answer in answers]
 
 
-def print_rows(clients: int, results: dict[str, list[list[Answer]]], seconds: float) -> None:
+def print_table(clients: int, results: dict[str, list[list[Answer]]], seconds: float) -> None:
+    rows = []
     for name, rounds in results.items():
-        rates = [len(answers) / seconds for answers in rounds]
+        rates = spread(len(answers) / seconds for answers in rounds)
         times, calls, loads = zip(*(answer for answers in rounds for answer in answers), strict=True)
-        ratio = f" ({len(times) / sum(map(len, results['ray'])):.2f}x)" if "ray" in results and name != "ray" else ""
-        percentiles = statistics.quantiles(times, n=100, method="inclusive")
-        print(
-            f"| {clients} | {NAMES[name]} | {statistics.mean(rates):.0f}{ratio} | {min(rates):.0f} to {max(rates):.0f} "
-            f"| {percentiles[49] * 1000:.0f} | {percentiles[98] * 1000:.0f} | {len(times) / sum(calls):.1f} "
-            f"| {statistics.mean(loads):.1%} |",
-            flush=True,
+        p99 = statistics.quantiles(times, n=100, method="inclusive")[98] * 1000
+        rows.append(
+            [NAMES[name], rates, f"{p99:,.0f}", f"{len(times) / sum(calls):.1f}", f"{statistics.mean(loads):.1%}"]
         )
+    print(table([f"Clients: {clients}", "Requests/s", "p99, ms", "Mean batch", "Requests that load"], rows), flush=True)
 
 
 def parse_arguments() -> argparse.Namespace:

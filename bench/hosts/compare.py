@@ -16,6 +16,7 @@ from pathlib import Path
 from statistics import median
 
 from behind_nginx import KEEP_MEMORY
+from figures import ratio, spread, table
 from offline import leave_network
 from run import MIB, ROOT, RunningServer, Sample, ServerError, Workload, measure, run_wrk
 
@@ -39,7 +40,7 @@ def main() -> None:
         take_turns({"Ray Serve, one host": ray}, options.rounds, results)
     take_turns(commands(options), options.rounds, results)
     for (size, connections), samples in results.items():
-        print(f"### {SIZES[size][0]:,} bytes, connections: {connections}\n\n{format_table(samples)}\n")
+        print(f"### {SIZES[size][0]:,} bytes, connections: {connections}\n\n{format_table(samples)}")
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -103,17 +104,12 @@ def take_turns(commands: dict[str, str], rounds: int, results: Results) -> None:
 def format_table(samples: dict[str, list[Sample]]) -> str:
     """Formats the medians and ranges. Each ratio compares two turns with the same number."""
     peer = max((samples[name] for name in NGINX_FLAGS), key=lambda turns: median(turn.rate for turn in turns))
-    lines = ["| server | requests/s | ratio | p99 ms | CPU us/request |", "|---|--:|--:|--:|--:|"]
+    rows = []
     for name, turns in [(PEER, peer), *(row for row in samples.items() if row[0] not in NGINX_FLAGS)]:
-        rates = format_range([turn.rate for turn in turns], ",.0f")
-        ratios = format_range([turn.rate / other.rate for turn, other in zip(turns, peer, strict=True)], ".2f")
+        rates = [turn.rate for turn in turns]
         p99, cpu = median(turn.p99 for turn in turns), median(turn.cpu for turn in turns)
-        lines.append(f"| {name} | {rates} | {1 if turns is peer else ratios} | {p99:.2f} | {cpu:,.0f} |")
-    return "\n".join(lines)
-
-
-def format_range(values: list[float], style: str) -> str:
-    return f"{median(values):{style}} ({min(values):{style}} to {max(values):{style}})"
+        rows.append([name, spread(rates), ratio(rates, (turn.rate for turn in peer)), f"{p99:.2f}", f"{cpu:,.0f}"])
+    return table(["server", "requests/s", "ratio", "p99 ms", "CPU us/request"], rows)
 
 
 if __name__ == "__main__":

@@ -32,7 +32,9 @@ def main() -> None:
     )
     parser.add_argument("--job-store", help="URL of an empty PostgreSQL database, instead of SQLite")
     parser.add_argument("--scale", type=float, default=1, help="factor for all numbers of lines and jobs")
-    parser.add_argument("--rounds", type=int, default=3, help="rounds of the parts `model`, `empty` and `list`")
+    parser.add_argument(
+        "--rounds", type=int, default=3, help="rounds of the parts `growth`, `model`, `empty` and `list`"
+    )
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # stops the servers, too
     for part in options.parts:

@@ -14,6 +14,7 @@ import aiohttp
 import celery_tasks
 from celery import group
 from common import ENDPOINT, run_batch, scratch, serve
+from figures import ratio, spread, table
 from kit import HOST, TIMEOUT, Process, free_port
 
 JOBS = 5000
@@ -40,11 +41,9 @@ def measure(options: Namespace) -> None:
                 start = time.perf_counter()
                 assert runs[side](count) == list(range(count)), side
                 rates[side].append(count / (time.perf_counter() - start))
-    best = max(statistics.median(values) for (name, _), values in rates.items() if name.startswith("Celery"))
-    print(f"| {count:,} empty jobs | Jobs/s | Against the faster Celery | Durability |\n|---|--:|--:|---|")
-    for (name, durability), values in rates.items():
-        rate = statistics.median(values)
-        print(f"| {name} | {rate:,.0f} ({min(values):,.0f} to {max(values):,.0f}) | {rate / best:.2f} | {durability} |")
+    best = max((values for (name, _), values in rates.items() if name.startswith("Celery")), key=statistics.median)
+    rows = ([*side, spread(values), ratio(values, best)] for side, values in rates.items())
+    print(table([f"{count:,} empty jobs", "Durability", "Jobs/s", "Against the faster Celery"], rows, labels=2))
 
 
 async def single_jobs(url: str, count: int) -> list[int]:

@@ -4,14 +4,16 @@ import time
 from argparse import Namespace
 
 from common import peak_mib, run_batch, serve
+from figures import spread, table
 
 LINES = 100_000
 
 
 def measure(options: Namespace) -> None:
-    print("| Lines | Seconds | Lines/s | Peak memory of the gateway, MiB |\n|--:|--:|--:|--:|")
-    small, large = (run(options, int(LINES * options.scale) * factor) for factor in (1, 10))
-    print(f"\nThe time grows {large[0] / small[0]:.1f}-fold, and the memory {large[1] / small[1]:.2f}-fold.")
+    sizes = [int(LINES * options.scale) * factor for factor in (1, 10)]
+    rounds = [[run(options, lines) for lines in sizes] for _ in range(options.rounds)]
+    rows = ([f"{lines:,}", *map(spread, zip(*runs, strict=True))] for lines, *runs in zip(sizes, *rounds, strict=True))
+    print(table(["Lines", "Lines/s", "Peak memory of the gateway, MiB"], rows))
 
 
 def run(options: Namespace, lines: int) -> tuple[float, float]:
@@ -19,7 +21,4 @@ def run(options: Namespace, lines: int) -> tuple[float, float]:
         start = time.perf_counter()
         for number, result in enumerate(run_batch(service, ({"n": n} for n in range(lines)))):
             assert result == {"n": number}, result
-        seconds = time.perf_counter() - start
-        peak = peak_mib(service.pid)
-    print(f"| {lines:,} | {seconds:.1f} | {lines / seconds:,.0f} | {peak:.0f} |", flush=True)
-    return seconds, peak
+        return lines / (time.perf_counter() - start), peak_mib(service.pid)

@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any, NamedTuple
 
 from common import ENDPOINT, run_batch, serve
+from figures import log, ratio, spread, table
 from kit import Service, call
 
 BATCH_SIZE = 16
@@ -72,22 +73,22 @@ def summarize(texts: list[Any], queries: list[Any], seconds: float) -> Round:
 
 
 def print_rounds(rounds: dict[str, list[Round]], texts: int) -> None:
-    print(f"| {texts:,} texts | Texts/s | Share of direct requests | Mean batch | Time on texts | Time on queries |")
-    print("|---|--:|--:|--:|--:|--:|")
+    rows = []
     for name, values in rounds.items():
-        shares = [own.rate / other.rate for own, other in zip(values, rounds["Direct requests"], strict=True)]
-        share = f"{statistics.median(shares):.2f} ({min(shares):.2f} to {max(shares):.2f})"
-        rate, mean_batch, on_texts, on_queries = map(statistics.median, zip(*values, strict=True))
-        print(f"| {name} | {rate:.1f} | {share} | {mean_batch:.1f} | {on_texts:.0%} | {on_queries:.0%} |")
+        log(name, *values)
+        rates, _, *times = zip(*values, strict=True)
+        share = ratio(rates, (each.rate for each in rounds["Direct requests"]))
+        rows.append([name, spread(rates, ".1f"), share, *(f"{statistics.median(each):.0%}" for each in times)])
+    print(table([f"{texts:,} texts", "Texts/s", "Share of direct requests", "Time on texts", "Time on queries"], rows))
 
 
 def print_queries(runs: dict[str, list[Any]], p99_alone: float, batch_time: float) -> None:
-    print(f"\n| Load | Queries | p99 ms | Rise, in batch times of {batch_time * 1000:.0f} ms |")
-    print("|---|--:|--:|--:|")
+    rows = []
     for name, queries in runs.items():
         if len(queries) > 1:
-            latency = p99(queries)
-            print(f"| {name} | {len(queries)} | {latency * 1000:.0f} | {(latency - p99_alone) / batch_time:.2f} |")
+            latencies = spread(1000 * each["latency"] for each in queries)
+            rows.append([name, len(queries), latencies, f"{(p99(queries) - p99_alone) / batch_time:.2f}"])
+    print(table(["Load", "Queries", "Latency, ms", f"Rise of p99, in batch times of {batch_time * 1000:.0f} ms"], rows))
 
 
 def p99(queries: list[Any]) -> float:

@@ -1,17 +1,17 @@
 """Shows the results of peers.py as a table and as a plot."""
 
 from pathlib import Path
+from statistics import median
 from typing import NamedTuple
+
+from figures import spread, table
 
 
 class Curve(NamedTuple):
     server: str
-    #: Right answers per second at each load.
-    rates: list[float]
+    #: Right answers per second, by load and round.
+    rates: list[tuple[float, ...]]
     limit: str = ""
-    #: The limits that were tried, each with its rate.
-    sweep: str = ""
-    capacity: float | None = None
 
     @property
     def label(self) -> str:
@@ -19,15 +19,9 @@ class Curve(NamedTuple):
 
 
 def format_table(curves: list[Curve], loads: list[float], capacity: float) -> str:
-    lines = [
-        f"The model alone embeds {capacity:.1f} texts/s. The table has the right answers in time per second.\n",
-        f"| Server | Waiting clients | {' | '.join(f'Load {load:g}' for load in loads)} | Limits tried |",
-        f"|---|--:|{'--:|' * len(loads)}---|",
-    ]
-    for curve in curves:
-        rates = ("" if rate is None else f"{rate:.1f}" for rate in [curve.capacity, *curve.rates])
-        lines.append(f"| {curve.label} | {' | '.join(rates)} | {curve.sweep} |")
-    return "\n".join(lines)
+    rows = ([curve.label, *(spread(rounds, ".1f") for rounds in curve.rates)] for curve in curves)
+    caption = f"The model alone embeds {capacity:.1f} texts/s. The table has the right answers in time per second."
+    return f"{caption}\n\n{table(['Server', *(f'Load {load:g}' for load in loads)], rows)}"
 
 
 def draw(curves: list[Curve], loads: list[float], capacity: float, patience: float, path: Path) -> None:
@@ -39,7 +33,9 @@ def draw(curves: list[Curve], loads: list[float], capacity: float, patience: flo
     for curve in curves:
         number = servers.index(curve.server)
         style = f"C{number}{'os^v'[number]}{'--' if curve.limit else '-'}"
-        axes.plot(loads, curve.rates, style, label=curve.label, linewidth=1.2 if curve.limit else 2.4, clip_on=False)
+        lows, medians, highs = zip(*((min(each), median(each), max(each)) for each in curve.rates), strict=True)
+        axes.fill_between(loads, lows, highs, color=f"C{number}", alpha=0.15, linewidth=0)
+        axes.plot(loads, medians, style, label=curve.label, linewidth=1.2 if curve.limit else 2.4, clip_on=False)
     axes.axhline(capacity, color="black", linestyle=":", label="The model alone")
     axes.set(title="all-MiniLM-L6-v2 with random arrivals", xscale="log", ylim=(0, None))
     axes.set(xlabel="Load, as a multiple of the model's capacity", ylabel=f"Right answers/s within {patience:g} s")

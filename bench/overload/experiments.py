@@ -1,4 +1,4 @@
-"""The three experiments of shapes.py. Each yields the rows of its table."""
+"""The three experiments of shapes.py. Each yields the figures of one round."""
 
 import functools
 import itertools
@@ -9,16 +9,24 @@ from argparse import Namespace
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 from arrivals import RIGHT, Client, Request, Result, answer_rate, poisson
 from setups import Service
 
-Row = dict[str, str]
 # Longer than all timeouts of workers, so the server ends the request.
 PATIENT = 30
 # The load before and after an overload, as a share of the capacity.
 CALM = 0.5
+# A client that sends a request this many seconds late has not produced the load.
+MAX_LAG = 1
+
+
+class Row(NamedTuple):
+    #: Shares, by the column of the table.
+    shares: dict[str, float]
+    #: For the log.
+    details: dict[str, str]
 
 
 @dataclass(frozen=True)
@@ -26,6 +34,7 @@ class Overload:
     """Sends each load until the queue has settled and a steady period has passed, and then a calm load."""
 
     key_count: ClassVar[int] = 0
+    caption: ClassVar[str] = "Answers in the steady period, as a share of the capacity"
     #: A shape of service/server.py.
     service: str
     #: The default of the route in seconds. It is not passed to the server, and only sets the lengths of the periods.
@@ -48,14 +57,13 @@ class Overload:
             schedule = poisson(requests, load * capacity, 0, settled, options.seed)
             schedule += poisson(requests, load * capacity, settled, end, options.seed)
             results = client.send(schedule + [(end + due, request) for due, request in calm])
-            yield {
-                "Load": f"{load:g}",
+            details = {
                 "Capacity, 1/s": f"{capacity:.1f}",
-                "Steady": f"{answer_rate(results, settled, end) / capacity:.2f}",
                 "Whole": f"{answer_rate(results, 0, end) / capacity:.2f}",
                 "Normal after, s": describe_recovery(before, results[len(schedule) :]),
                 **describe(results[: len(schedule)]),
             }
+            yield Row({f"Load {load:g}": answer_rate(results, settled, end) / capacity}, details)
 
     def requests(self, seed: int, key: str = "") -> Iterator[Request]:
         generator = random.Random(seed)
@@ -72,6 +80,7 @@ class Flood(Overload):
     """One key sends ten times the capacity, and another a fifth of it."""
 
     key_count = 2
+    caption = "One API key floods the service"
 
     def run(self, service: Service, options: Namespace) -> Iterator[Row]:
         flood, modest = (self.requests(options.seed, key) for key in service.keys)
@@ -80,26 +89,28 @@ class Flood(Overload):
         schedule += poisson(modest, capacity / 5, 0, end, options.seed + 1)
         results = Client(service.addresses, self.patience).send(schedule)
         others = [each for each in results if each.request.key == service.keys[1]]
-        yield {
-            "Both keys, share of capacity": f"{answer_rate(results, 0, end) / capacity:.2f}",
-            "Other key, answered": f"{1 - failed_share(others):.1%}",
-            **describe(others),
+        shares = {
+            "Both keys, share of capacity": answer_rate(results, 0, end) / capacity,
+            "Other key, answered": 1 - failed_share(others),
         }
+        yield Row(shares, describe(others))
 
 
 class Failing(Overload):
     """One of four replicas fails each request. The load is two thirds of the capacity of the others."""
 
+    caption = "One of four replicas fails"
+
     def run(self, service: Service, options: Namespace) -> Iterator[Row]:
         first = 3
         schedule = poisson(self.requests(options.seed), 20, 0, first + 3 * options.seconds, options.seed)
         results = Client(service.addresses, self.patience).send(schedule)
-        yield {
-            f"Failed in the first {first} s": f"{failed_share([each for each in results if each.due < first]):.1%}",
-            "Failed later": f"{failed_share([each for each in results if each.due >= first]):.1%}",
-            "Error in status": ("yes" if "the device is lost" in service.status() else "no") if service.status else "",
-            **describe(results),
+        shares = {
+            f"Failed in the first {first} s": failed_share([each for each in results if each.due < first]),
+            "Failed later": failed_share([each for each in results if each.due >= first]),
         }
+        status = {"Error in status": str("the device is lost" in service.status())} if service.status else {}
+        yield Row(shares, status | describe(results))
 
 
 def ends_with(item: object, body: bytes) -> bool:
@@ -123,11 +134,13 @@ def describe_recovery(before: list[Result], after: list[Result]) -> str:
     return f"over {last:.1f}" if last > before[-1].due - 0.5 else f"{last:.1f}"
 
 
-def describe(results: list[Result]) -> Row:
+def describe(results: list[Result]) -> dict[str, str]:
+    if (lag := max(each.sent - each.due for each in results)) > MAX_LAG:
+        raise RuntimeError(f"a request was sent {lag:.1f} s late, because the machine is too busy: lower --parallel")
     latencies = [each.latency for each in results if each.outcome == RIGHT]
     outcomes = Counter(each.outcome for each in results)
     return {
         "p50, s": f"{statistics.median(latencies):.2f}" if latencies else "",
         "Outcomes": ", ".join(f"{outcome}: {count}" for outcome, count in outcomes.most_common()),
-        "Client's lag, s": f"{max(each.sent - each.due for each in results):.2f}",
+        "Client's lag, s": f"{lag:.2f}",
     }

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 from arrivals import WRONG, Client, Request, allow_many_connections, answer_rate, poisson
 from curves import Curve, draw, format_table
+from figures import log
 from offline import leave_network_with_model
 from run import ROOT, RunningServer, ServerError, Workload
 
@@ -96,9 +97,10 @@ class Comparison(NamedTuple):
 
     def measure(self, server: Server) -> Iterator[Curve]:
         """Yields the curve with the defaults, and then that with the best limit."""
-        with serve(server) as addresses:
-            own = Client(addresses, 60).measure_capacity(itertools.cycle(self.requests), 3 * BATCH_SIZE, seconds=4)
-            yield Curve(server.name, self.climb(addresses, self.options.loads, PATIENCE), capacity=own)
+        with serve(server) as running:
+            own = client(running, 60).measure_capacity(itertools.cycle(self.requests), 3 * BATCH_SIZE, seconds=4)
+            log(f"  answers/s for clients that wait: {own:.1f}")
+            yield Curve(server.name, self.repeat(running, PATIENCE))
         if not server.limit:
             return
         flags = {
@@ -107,24 +109,31 @@ class Comparison(NamedTuple):
         }
         sweep = {}
         for flag, seconds in flags.items() if len(flags) > 1 else ():
-            with serve(server, flag) as addresses:
-                [sweep[flag]] = self.climb(addresses, [SWEEP_LOAD], seconds)
+            with serve(server, flag) as running:
+                [sweep[flag]] = self.climb(running, [SWEEP_LOAD], seconds, seed=0)
         best = max(flags, key=lambda flag: sweep.get(flag, 0))
-        with serve(server, best) as addresses:
-            rates = self.climb(addresses, self.options.loads, flags[best])
-        tried = ", ".join(f"{flag.partition('=')[2]}: {rate:.1f}" for flag, rate in sweep.items())
-        yield Curve(server.name, rates, best.lstrip("-").replace("-", " ").replace("=", " "), tried)
+        with serve(server, best) as running:
+            rates = self.repeat(running, flags[best])
+        yield Curve(server.name, rates, best.lstrip("-").replace("-", " ").replace("=", " "))
 
-    def climb(self, addresses: list[str], loads: Sequence[float], longest_wait: float) -> list[float]:
+    def repeat(self, running: RunningServer, longest_wait: float) -> list[tuple[float, ...]]:
+        """Returns the answers per second, by load and round."""
+        rounds = []
+        for seed in range(self.options.rounds):
+            running.wait_until_ready()  # its request waits behind those that the previous round has left
+            rounds.append(self.climb(running, self.options.loads, longest_wait, seed))
+        return list(zip(*rounds, strict=True))
+
+    def climb(self, running: RunningServer, loads: Sequence[float], longest_wait: float, seed: int) -> list[float]:
         """Raises the load in steps. Returns the answers per second of each, after the queue has had time to fill."""
         requests, schedule, periods, end = itertools.cycle(self.requests), [], [], 0.0
         for load in loads:
             settled = end + 1 + (longest_wait / (load - 1) if load > 1 else 0)
-            schedule += poisson(requests, load * self.capacity, end, settled, seed=0)
+            schedule += poisson(requests, load * self.capacity, end, settled, seed)
             end = settled + self.options.seconds
-            schedule += poisson(requests, load * self.capacity, settled, end, seed=0)
+            schedule += poisson(requests, load * self.capacity, settled, end, seed)
             periods.append((settled, end))
-        results = Client(addresses, PATIENCE).send(schedule)
+        results = client(running, PATIENCE).send(schedule)
         if any(each.outcome == WRONG for each in results):
             raise ServerError("a vector differs from that of the model alone")
         rates = [answer_rate(results, *period) for period in periods]
@@ -132,14 +141,18 @@ class Comparison(NamedTuple):
         return rates
 
 
+def client(running: RunningServer, patience: float) -> Client:
+    return Client([f"127.0.0.1:{running.port}"], patience)
+
+
 @contextlib.contextmanager
-def serve(server: Server, *flags: str) -> Iterator[list[str]]:
+def serve(server: Server, *flags: str) -> Iterator[RunningServer]:
     command = ["env", *map(str, server.command), "--address=127.0.0.1", "--port={port}", *flags]
     start = time.monotonic()
     with RunningServer(shlex.join(command), SERVICE) as running:
         running.wait_until_ready()
         print(server.name, *flags, f"is ready after {time.monotonic() - start:.0f} s", file=sys.stderr)
-        yield [f"127.0.0.1:{running.port}"]
+        yield running
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -149,10 +162,11 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--loads", nargs="+", type=float, default=[0.8, 1.25, 2, 10], help="multiples of the capacity")
     parser.add_argument("--limits", nargs="+", type=float, default=[0.5, 1, 2], help="queue limits, in seconds of work")
     parser.add_argument("--seconds", type=float, default=6, help="measured time at each load (%(default)s)")
+    parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--picture", type=Path, default=ROOT / "docs/img/bench-overload.png")
     options = parser.parse_args()
-    if min(*options.loads, *options.limits, options.seconds) <= 0:
-        parser.error("--loads, --limits and --seconds must be above 0")
+    if min(*options.loads, *options.limits, options.rounds, options.seconds) <= 0:
+        parser.error("--loads, --limits, --rounds and --seconds must be above 0")
     options.loads.sort()
     return options
 

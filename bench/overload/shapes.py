@@ -9,9 +9,11 @@ import traceback
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from threading import Barrier
+from typing import NamedTuple
 
 from arrivals import allow_many_connections
-from experiments import Failing, Flood, Overload, Row
+from experiments import Failing, Flood, Overload
+from figures import log, spread, table
 from setups import SETUPS, serve
 
 # Neighbors take about the same time, because they run together. A caller has 6 s in the queue, and 6 s in `forward`.
@@ -21,10 +23,10 @@ SHAPES = {
     "fixed": Overload("sleep"),
     "varying": Overload("sleep", varies=True, clients=12),
     "batches": Overload("batches", clients=64),
-    "few-tenants": Overload("few-tenants", clients=96),
-    "many-tenants": Overload("many-tenants"),
     "slow": Overload("slow", clients=4),
+    "few-tenants": Overload("few-tenants", clients=96),
     "slow-batches": Overload("slow-batches", clients=8),
+    "many-tenants": Overload("many-tenants"),
     "stages": Overload("stages"),
     "generator": Overload("generator"),
     "engine": Overload("engine", timeout=600, patience=3),
@@ -42,40 +44,59 @@ SHAPES = {
 }
 
 
+class Case(NamedTuple):
+    shape: str
+    setup: str
+    venv: Path
+
+
+# The shares of one round by column. Empty if the round has failed.
+Shares = dict[str, float]
+
+
 def main() -> int:
     options = parse_arguments()
     allow_many_connections()
-    cases = itertools.product(options.shapes, options.setups, options.venvs)
-    results, context = [], multiprocessing.get_context("spawn")  # gives each process its own `kit.HOST`
+    cases = itertools.starmap(Case, itertools.product(options.shapes, options.setups, options.venvs))
+    pending = itertools.product(cases, range(options.seed, options.seed + options.rounds))
+    results: dict[Case, list[Shares]] = {}
+    context = multiprocessing.get_context("spawn")  # gives each process its own `kit.HOST`
     with context.Manager() as manager, ProcessPoolExecutor(options.parallel, context) as processes:
-        while group := list(itertools.islice(cases, options.parallel)):
+        while group := list(itertools.islice(pending, options.parallel)):
             started = manager.Barrier(len(group))
-            runs = [processes.submit(measure, *case, started, options) for case in group]
-            results += [run.result() for run in runs]
-    for columns, rows in itertools.groupby(itertools.chain(*results), key=list):
-        for cells in [columns, ["---"] * len(columns), *(row.values() for row in rows)]:
-            print(f"| {' | '.join(cells)} |")
-        print()
-    return 0 if all(results) else 1
+            runs = [(case, processes.submit(measure, case, seed, started, options)) for case, seed in group]
+            for case, run in runs:
+                results.setdefault(case, []).append(run.result())
+    complete = {case: rounds for case, rounds in results.items() if all(rounds)}
+    print_tables(complete, names_builds=len(options.venvs) > 1)
+    return int(complete != results)
 
 
-def measure(name: str, setup: str, venv: Path, started: Barrier, options: argparse.Namespace) -> list[Row]:
-    """Returns the rows of one case, or none if it has failed."""
-    shape, rows = SHAPES[name], []
-    case = {"Shape": name, "Setup": setup} | ({"Build": str(venv)} if len(options.venvs) > 1 else {})
+def print_tables(results: dict[Case, list[Shares]], names_builds: bool) -> None:
+    for caption, cases in itertools.groupby(results, key=lambda case: SHAPES[case.shape].caption):
+        rows = []
+        for case in cases:
+            columns = list(results[case][0])
+            cells = (spread((100 * shares[column] for shares in results[case]), ".1f") for column in columns)
+            rows.append([case.shape, f"{case.setup}, {case.venv}" if names_builds else case.setup, *cells])
+        print(f"{caption} (in percent):\n\n{table(['Shape', 'Setup', *columns], rows, labels=2)}")
+
+
+def measure(case: Case, seed: int, started: Barrier, options: argparse.Namespace) -> Shares:
+    shape, shares = SHAPES[case.shape], Shares()
     try:
         with contextlib.ExitStack() as running:
             try:
-                service = running.enter_context(serve(venv, setup, shape.service, shape.key_count))
+                service = running.enter_context(serve(case.venv, case.setup, shape.service, shape.key_count))
             finally:
                 started.wait()  # the starts of other cases would lower the measured capacity
-            for row in shape.run(service, options):
-                rows.append(case | row)
-                print(" | ".join(rows[-1].values()), file=sys.stderr)
+            for row in shape.run(service, argparse.Namespace(**vars(options) | {"seed": seed})):
+                shares |= row.shares
+                log(*case, f"seed {seed}:", *row)
     except Exception:
-        print(f"{case} failed: {traceback.format_exc()}", file=sys.stderr)
-        return []
-    return rows
+        log(*case, f"failed: {traceback.format_exc()}")
+        return {}
+    return shares
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -86,10 +107,11 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--loads", nargs="+", type=float, default=[0.8, 1.25, 2, 10], help="multiples of the capacity")
     parser.add_argument("--seconds", type=float, default=10, help="length of the steady period (%(default)s)")
     parser.add_argument("--parallel", type=int, default=6, help="services that run at the same time (%(default)s)")
+    parser.add_argument("--rounds", type=int, default=1, help="each has its own service and seed")
     parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args()
-    if min(*options.loads, options.seconds, options.parallel) <= 0:
-        parser.error("--loads, --seconds and --parallel must be above 0")
+    if min(*options.loads, options.rounds, options.seconds, options.parallel) <= 0:
+        parser.error("--loads, --rounds, --seconds and --parallel must be above 0")
     for venv in options.venvs:
         if not (venv / "bin/mosectl").exists():
             parser.error(f"{venv} has no bin/mosectl: pass a virtual environment in which the wheel is installed")

@@ -12,9 +12,8 @@ from . import ROOT, machine, pages, wheel
 from .parts import PARTS
 from .results import Results
 
-SHORT_MINUTES = 45
-# A part is stopped after this many times the usual duration of its short form.
-PATIENCE = {"short": 3, "smoke": 3, "full": 20}
+# A part is stopped after this many times its usual duration.
+PATIENCE = 3
 
 
 def main() -> int:
@@ -52,7 +51,7 @@ def measure(results: Results, venvs: dict[str, Path], options: argparse.Namespac
         if options.form != "smoke":
             machine.wait_until_quiet()
         print(f"{name}: ", end="", flush=True)
-        start, timeout = time.monotonic(), part.seconds * PATIENCE[options.form]
+        start, timeout = time.monotonic(), part.seconds * PATIENCE
         if not results.measure(name, part.command, getattr(part, options.form), venvs, timeout):
             has_succeeded = False
             print(f"FAILED (see {results.file(name, 'log')}) after ", end="")
@@ -64,13 +63,11 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="report", description=__doc__)
     parser.add_argument("venv", type=Path, help="virtual environment with an optimized wheel")
     parser.add_argument("parts", nargs="*", help="measure only these parts, even if they have a result")
-    parser.add_argument("--form", choices=PATIENCE, default="short", help="`smoke` writes only below target/")
-    parser.add_argument("--minutes", type=float, help=f"skip parts that would end later (short form: {SHORT_MINUTES})")
+    parser.add_argument("--form", choices=["full", "smoke"], default="full", help="`smoke` writes only below target/")
+    parser.add_argument("--minutes", type=float, default=math.inf, help="skip parts that would end later")
     options = parser.parse_args()
     if unknown := [name for name in options.parts if name not in PARTS]:
         parser.error(f"there is no part {unknown[0]}: use {', '.join(PARTS)}")
-    if options.minutes is None:
-        options.minutes = SHORT_MINUTES if options.form == "short" else math.inf
     return options
 
 

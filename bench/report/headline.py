@@ -3,34 +3,58 @@
 import re
 from typing import NamedTuple
 
+from figures import table
+
 from .results import Results
 
 
 class Case(NamedTuple):
     title: str
     part: str
-    # Patterns for the cells before a figure. If several rows of a table match, the highest figure counts.
+    column: str
+    # Patterns for the first cell of a row. If several rows match, the highest figure counts.
     script: str | None
     cluster: str | None
     others: dict[str, str]
+    # Text in or before the head of the table, if it is not the part's first one.
+    start: str = ""
 
 
-def _requests(title: str, part: str, connections: int) -> Case:
-    script, cluster, mosec, fastapi = (
-        rf"{connections} \| {name}" for name in ("embedded", "cluster", "mosec", "fastapi")
-    )
-    return Case(title, part, script, cluster, {"MOSEC": mosec, "FastAPI": fastapi})
+def _hosts(title: str, start: str) -> Case:
+    others = {"MOSEC behind nginx": "MOSEC behind nginx", "MOSEC on one host": "MOSEC, one host"}
+    return Case(f"{title} as if between hosts, requests/s", "hosts", "requests/s", None, "cluster", others, start)
+
+
+def _echo(title: str, connections: int) -> Case:
+    others, start = {"MOSEC": "mosec", "FastAPI": "fastapi"}, f"| Connections: {connections} |"
+    return Case(f"Echo on {title}, requests/s", "echo", "Requests/s", "embedded", "cluster", others, start)
+
+
+def _overload(title: str, settings: str) -> Case:
+    others = {name: f"{name}, {settings}" for name in ("MOSEC", "LitServe", "Ray Serve")}
+    return Case(title, "overload", "Load 2", "This project, defaults", None, others)
 
 
 _CASES = [
-    _requests("Echo on 16 connections, requests/s", "echo", 16),
-    _requests("Echo on one connection, requests/s", "echo", 1),
-    _requests("Uploads of 1 MiB, requests/s", "payloads", 8),
-    Case("MiniLM, texts/s", "model", "embedded", None, {"MOSEC": "(?:tuned )?mosec[^|]*", "LitServe": "litserve[^|]*"}),
-    Case("Empty jobs/s", "jobs-empty", "Single jobs", None, {"Celery": "Celery[^|]*"}),
+    Case(
+        "MiniLM, all servers tuned, texts/s",
+        "model",
+        "Texts/s",
+        "embedded",
+        "cluster",
+        {"MOSEC": ".*mosec.*", "LitServe": ".*litserve.*"},
+    ),
+    _overload("MiniLM at twice its capacity, answers in time/s", "defaults"),
+    _overload("The same, with the best queue limit for the others", "(?!defaults).*"),
+    _hosts("100 bytes", "**100 bytes, connections: 64**"),
+    _hosts("1 MiB", "**1,048,576 bytes, connections: 8**"),
+    _echo("16 connections", 16),
+    _echo("one connection", 1),
+    Case("Empty jobs/s", "jobs-empty", "Jobs/s", "Single jobs", None, {"Celery": "Celery.*"}),
     Case(
         "Seconds to start MiniLM with preloaded imports",
-        "starts-spare",
+        "starts",
+        "Seconds",
         None,
         "preload, from zero",
         {"Ray Serve": "Ray Serve, from zero"},
@@ -39,15 +63,23 @@ _CASES = [
 
 
 def summarize(results: Results) -> str:
-    lines = ["| Case | `python server.py` | Cluster | Others |", "|---|--:|--:|---|"]
+    rows = []
     for case in _CASES:
-        if table := re.search(r"(?m)(^\|.*\n)+", results.text(case.part)):
-            script, cluster = (_figure(table[0], row) if row else "" for row in (case.script, case.cluster))
-            others = "; ".join(f"{name} {_figure(table[0], row)}" for name, row in case.others.items())
-            lines.append(f"| {case.title} | {script} | {cluster} | {others} |")
-    return "\n".join([*lines, "", results.origin.splitlines()[0]])
+        if medians := _medians(results.text(case.part), case):
+            script, cluster = (_best(medians, row) if row else "" for row in (case.script, case.cluster))
+            others = "; ".join(f"{name} {_best(medians, row)}" for name, row in case.others.items())
+            rows.append([case.title, script, cluster, others])
+    return f"{table(['Case', '`python server.py`', 'Cluster', 'Others'], rows)}\n{results.origin.splitlines()[0]}"
 
 
-def _figure(table: str, row: str) -> str:
-    figures: list[str] = re.findall(rf"(?m)^\| {row} \| ([\d,.]+)", table)
+def _medians(text: str, case: Case) -> dict[str, str]:
+    """Returns the case's column by the first cell of each row, or nothing if the text lacks it."""
+    if case.start not in text or not (found := re.search(r"(?m)(^\|.*\n?)+", text[text.index(case.start) :])):
+        return {}
+    head, _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in found[0].splitlines())
+    return {row[0]: row[head.index(case.column)].partition(" ")[0] for row in rows if case.column in head}
+
+
+def _best(medians: dict[str, str], row: str) -> str:
+    figures = [figure for name, figure in medians.items() if re.fullmatch(row, name)]
     return max(figures, key=lambda figure: float(figure.replace(",", "")), default="not measured")

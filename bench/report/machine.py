@@ -8,7 +8,7 @@ import sys
 import time
 from pathlib import Path
 
-_PROGRAMS = ("wrk", "redis-server", "unshare", "ip", "strace", "valgrind")
+_PROGRAMS = ("wrk", "nginx", "openssl", "nsenter", "redis-server", "unshare", "ip", "strace", "valgrind")
 _QUIET_CORES = 0.15
 # The processes and disk writes of the previous part may need this long to end.
 _WAIT_SECONDS = 60

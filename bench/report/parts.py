@@ -6,10 +6,9 @@ from typing import NamedTuple
 class Part(NamedTuple):
     # Prints Markdown. `wheel.install` explains the placeholders.
     command: str
-    # Usual duration of the short form on two cores.
+    # Estimated duration of the full form on two cores.
     seconds: int
     # Further arguments of each form.
-    short: str = ""
     full: str = ""
     smoke: str = ""
 
@@ -17,7 +16,6 @@ class Part(NamedTuple):
 _REFERENCE = "target/reference-venv/bin/python"
 _RAY = "--ray target/autoscaling-venv"
 _JOBS = "target/jobs-venv/bin/python bench/jobs/compare.py {wheel} --parts"
-_STARTS = f"{{models}}/bin/python bench/starts/starts.py {_RAY}"
 _EMBEDDINGS = "{models}/bin/python bench/embeddings.py"
 _TENSORS = "target/tensors-venv/bin/python bench/tensors/compare.py {wheel} --parts"
 _PYTHON = "{wheel}/bin/python"
@@ -27,76 +25,70 @@ _RUN = (
     f"--cluster '{_TOOLS} bench/cluster.py {{script}} --port {{port}}' --services"
 )
 _ONCE = "--rounds 1 --seconds 1"
-_FEW_MODELS = "--servers embedded --model-batch-sizes 4 --peer-batch-sizes 8"
+_THRICE = "--rounds 3 --seconds 3"
 
 PARTS = {
-    "jobs-empty": Part(f"{_JOBS} empty", 80, "--rounds 3", smoke="--rounds 1 --scale 0.02"),
-    "jobs-model": Part(f"{_JOBS} model", 340, "--rounds 5", smoke="--rounds 1 --scale 0.2"),
-    "jobs-growth": Part(f"{_JOBS} growth", 140, smoke="--scale 0.002"),
-    "starts": Part(_STARTS, 210, "--rounds 3", smoke="--rounds 1 --no-memory"),
-    "starts-spare": Part(f"{_STARTS} --spare --no-memory", 145, "--rounds 3", smoke="--rounds 1"),
-    "echo": Part(f"{_RUN} echo", 95, "--connections 1 16 --rounds 3 --seconds 2", smoke=f"--connections 1 {_ONCE}"),
-    "payloads": Part(f"{_RUN} upload transfer --connections 8", 130, "--rounds 2 --seconds 2", smoke=_ONCE),
-    "hosts": Part(
-        f"{_PYTHON} bench/hosts/compare.py {{wheel}} --mosec target/reference-venv {_RAY}",
-        320,
-        full="--sizes 100B 30kB 100kB 250kB 1MiB --rounds 15",
-        smoke="--sizes 100kB --rounds 1",
-    ),
     "model": Part(
-        f"{_EMBEDDINGS} single --litserve {{models}}/bin/python --mosec {_REFERENCE}",
-        310,
-        f"{_FEW_MODELS} --rounds 7",
-        smoke=f"{_FEW_MODELS} --rounds 1",
-    ),
-    "tensors": Part(f"{_TENSORS} echo", 150, "--seconds 2", smoke=_ONCE),
-    "tensors-onnx": Part(f"{_TENSORS} onnx", 125, smoke=_ONCE),
-    "queries": Part(
-        f"{_EMBEDDINGS} queries",
-        60,
-        "--servers embedded --list-size 300 --rounds 3",
-        smoke="--servers embedded --list-size 20 --rounds 1",
-    ),
-    "autoscaling": Part(
-        "{ray}/bin/python bench/autoscaling/compare.py --picture {picture}",
-        155,
-        "--before 15 --during 40 --after 5",
-        smoke="--before 5 --during 12 --after 5",
-    ),
-    "calls": Part(
-        f"{_PYTHON} bench/calls/compare.py {{wheel}} {_RAY}",
-        210,
-        "--rounds 1 --seconds 3",
-        smoke=f"--patterns chain {_ONCE}",
-    ),
-    "fine-tunes": Part(
-        "{models}/bin/python bench/fine_tunes/compare.py",
-        240,
-        "--rounds 2 --seconds 6",
-        smoke="--clients 8 --rounds 1 --seconds 3 --warm-up 0",
+        f"{_EMBEDDINGS} single --litserve {{models}}/bin/python --mosec {_REFERENCE} "
+        "--model-batch-sizes 4 --peer-batch-sizes 1",
+        420,
+        "--rounds 5",
+        "--servers embedded --rounds 1",
     ),
     "overload": Part(
         "{models}/bin/python bench/overload/peers.py {wheel} --picture {picture}",
-        720,
-        full="--seconds 20 --limits 0.25 0.5 1 1.5 2 2.5 --loads 0.5 0.8 1.25 2 4 10",
-        smoke="--loads 4 --limits 1 --seconds 1",
+        980,
+        "--rounds 3 --seconds 5 --loads 0.8 2 10",
+        f"--loads 2 --limits 1 {_ONCE}",
+    ),
+    "hosts": Part(
+        f"{_PYTHON} bench/hosts/compare.py {{wheel}} --mosec target/reference-venv {_RAY}",
+        370,
+        "--sizes 100B 30kB 100kB 250kB 1MiB --rounds 5",
+        "--sizes 100kB --rounds 1",
+    ),
+    "echo": Part(f"{_RUN} echo", 120, f"--connections 1 16 {_THRICE}", f"--connections 1 {_ONCE}"),
+    "jobs-empty": Part(f"{_JOBS} empty", 110, "--rounds 3", "--rounds 1 --scale 0.02"),
+    "starts": Part(f"{{models}}/bin/python bench/starts/starts.py {_RAY} --spare", 340, "--rounds 3", "--rounds 1"),
+    "payloads": Part(f"{_RUN} transfer --connections 8", 115, _THRICE, _ONCE),
+    "jobs-model": Part(f"{_JOBS} model", 220, "--rounds 3", "--rounds 1 --scale 0.2"),
+    "jobs-growth": Part(f"{_JOBS} growth", 120, "--rounds 3 --scale 0.2", "--rounds 1 --scale 0.002"),
+    "tensors": Part(f"{_TENSORS} echo", 100, "--rounds 3 --seconds 2", _ONCE),
+    "tensors-onnx": Part(f"{_TENSORS} onnx", 70, _THRICE, _ONCE),
+    "queries": Part(f"{_EMBEDDINGS} queries --servers embedded", 75, "--rounds 3", "--list-size 20 --rounds 1"),
+    "autoscaling": Part(
+        "{ray}/bin/python bench/autoscaling/compare.py --picture {picture}",
+        315,
+        "--rounds 3 --before 10 --during 20 --after 5",
+        "--before 5 --during 12 --after 5",
+    ),
+    "calls": Part(
+        f"{_PYTHON} bench/calls/compare.py {{wheel}} {_RAY} --ray-forms gRPC", 380, _THRICE, f"--patterns chain {_ONCE}"
+    ),
+    "fine-tunes": Part(
+        "{models}/bin/python bench/fine_tunes/compare.py",
+        290,
+        "--rounds 3 --seconds 6",
+        "--clients 8 --rounds 1 --seconds 3 --warm-up 0",
     ),
     "overload-shapes": Part(
         f"{_PYTHON} bench/overload/shapes.py {{wheel}}",
-        800,
-        full="--seconds 30",
-        smoke="--shapes fixed keys failing --loads 10 --seconds 1",
+        1200,
+        "--rounds 3 --loads 1.25 2 10 --parallel 12",
+        "--shapes fixed keys failing --loads 10 --seconds 1",
     ),
-    "sockets": Part(f"{_TOOLS} bench/sockets/compare.py", 215, "--seconds 20", smoke="--connections 20 --seconds 1"),
-    "advice": Part(f"{_PYTHON} bench/advice.py", 75, smoke="--only long-window"),
-    "instructions": Part(f"{_PYTHON} bench/instructions.py {_PYTHON}", 30, "--rounds 1", smoke="--rounds 1"),
-    "generation": Part(f"{_TOOLS} bench/generation.py", 55, "--seconds 40", smoke="--seconds 1 --layers 1"),
-    "stages": Part(f"{_RUN} stages events --quick", 55, "--rounds 3 --seconds 2", smoke=_ONCE),
-    "gateways": Part(f"{_PYTHON} bench/gateways.py", 35, "--rounds 1", smoke="--only burst --bursts 1 --gateways 2"),
+    "sockets": Part(
+        f"{_TOOLS} bench/sockets/compare.py", 260, "--rounds 3 --seconds 4", "--connections 20 --seconds 1"
+    ),
+    "advice": Part(f"{_PYTHON} bench/advice.py", 115, smoke="--only long-window"),
+    "instructions": Part(f"{_PYTHON} bench/instructions.py {_PYTHON}", 90, "--rounds 3", "--rounds 1"),
+    "generation": Part(f"{_TOOLS} bench/generation.py", 70, "--seconds 40", "--seconds 1 --layers 1"),
+    "stages": Part(f"{_RUN} stages events --quick", 55, "--rounds 3 --seconds 2", _ONCE),
+    "gateways": Part(f"{_PYTHON} bench/gateways.py", 65, _THRICE, "--only burst --bursts 1 --gateways 2"),
     "link": Part(
         f"{_PYTHON} bench/request_cost.py --mosec {_REFERENCE} {_PYTHON}",
-        40,
-        "--rounds 5",
-        smoke="--services echo --rounds 1",
+        30,
+        "--rounds 3",
+        "--services echo --rounds 1",
     ),
 }

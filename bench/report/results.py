@@ -48,8 +48,7 @@ class Results:
         text = headings.sub(r"**\1**" if len(headings.findall(text)) > 1 else "", text).strip()
         if picture.exists():
             picture.replace(self.file(name, "png"))
-        options = f"`{arguments}`" if arguments else "its defaults"
-        self.file(name, "md").write_text(f"{text}\n\nThe part `{name}` ran with {options}.")
+        self.file(name, "md").write_text(text)
         self.file(name, "failed").unlink(missing_ok=True)
         return True
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import psutil
+from figures import log, spread, table
 from kit import ROOT, TIMEOUT, Cluster, fetch, free_address
 from websockets.asyncio.client import ClientConnection, connect
 
@@ -23,6 +24,8 @@ UVICORN = "--loop=uvloop --http=httptools --ws=websockets-sansio --ws-per-messag
 WARM_UP_SECONDS = 2
 # The memory is sampled before the first period and after each one.
 PERIODS = 5
+# The columns, with the format of each.
+STYLES = {"Answers/s": ",.0f", "p99, ms": ",.1f", "CPU, µs/answer": ",.0f", "Peak memory, MiB": ",.0f"}
 
 
 class Answer(NamedTuple):
@@ -76,8 +79,8 @@ async def talk(socket: ClientConnection, seed: int, size: int, begin: float, end
     return answers
 
 
-async def measure(url: str, connections: int, size: int, seconds: float) -> str:
-    """Returns the figures of a row. The server consists of all descendants of this process."""
+async def measure(url: str, connections: int, size: int, seconds: float) -> list[float]:
+    """Returns a figure for each column. The server consists of all descendants of this process."""
     processes = psutil.Process().children(recursive=True)
     idle = read_usage(processes)
     async with asyncio.timeout(seconds + TIMEOUT), contextlib.AsyncExitStack() as stack:
@@ -93,15 +96,13 @@ async def measure(url: str, connections: int, size: int, seconds: float) -> str:
         first, last = usage[0], usage[-1]
         answers = [answer for each in await talks for answer in each if first.at <= answer.at < last.at]
     percentiles = statistics.quantiles((1000 * answer.latency for answer in answers), n=100)
-    cells = [
-        f"{len(answers) / (last.at - first.at):,.0f}",
-        f"{statistics.harmonic_mean([answer.batch for answer in answers]):.1f}",
-        *(f"{percentiles[rank - 1]:,.1f} ms" for rank in (50, 99)),
-        f"{(last.cpu_seconds - first.cpu_seconds) / len(answers) * 1e6:,.0f} µs",
-        f"{idle.mib:.0f}",
-        ", ".join(f"{each.mib:.0f}" for each in usage),
-    ]
-    return " | ".join(cells)
+    batch = statistics.harmonic_mean([answer.batch for answer in answers])
+    log(
+        f"  batch {batch:.1f}, p50 {percentiles[49]:.1f} ms, MiB from idle on:",
+        *(round(each.mib) for each in [idle, *usage]),
+    )
+    cpu = (last.cpu_seconds - first.cpu_seconds) / len(answers) * 1e6
+    return [len(answers) / (last.at - first.at), percentiles[98], cpu, max(each.mib for each in usage)]
 
 
 def main() -> None:
@@ -111,22 +112,24 @@ def main() -> None:
     parser.add_argument("--connections", type=int, default=1000)
     parser.add_argument("--bytes", type=int, default=4000, help="size of a message")
     parser.add_argument("--model-ms", type=float, nargs="+", default=[10, 0], help="times of a batch")
-    parser.add_argument("--seconds", type=float, default=120, help="duration of each row")
+    parser.add_argument("--seconds", type=float, default=120, help="duration of each round")
+    parser.add_argument("--rounds", type=int, default=1)
     args = parser.parse_args()
     _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
     gc.disable()  # pauses of the client would count as latency
-    print("| Model | Server | Answers/s | Batch | p50 | p99 | CPU per answer | MiB, idle | MiB over time |")
-    print("|--:|---|" + "--:|" * 7)
     for milliseconds in args.model_ms:
-        for server in args.servers:
+        rounds: dict[str, list[list[float]]] = {server: [] for server in args.servers}
+        for server in args.servers * args.rounds:
+            log(f"{server}, model of {milliseconds:g} ms")
             with Cluster(env={"MODEL_MS": milliseconds, "CONNECTIONS": args.connections}) as cluster:
                 url = start(cluster, server, args.fastapi)
-                row = asyncio.run(measure(url, args.connections, args.bytes, args.seconds))
-            print(f"| {milliseconds:g} ms | {server} | {row} |", flush=True)
+                rounds[server].append(asyncio.run(measure(url, args.connections, args.bytes, args.seconds)))
             gc.collect()
-    print(f"\nAll {args.connections:,} connections stayed open, and all answers were correct.")
-    print(f"Messages had {args.bytes:,} bytes. The memory was sampled every {args.seconds / PERIODS:g} s.")
+        rows = ([name, *map(spread, zip(*values, strict=True), STYLES.values())] for name, values in rounds.items())
+        print(table([f"Model of {milliseconds:g} ms", *STYLES], rows), flush=True)
+    print(f"All {args.connections:,} connections stayed open, and all answers were correct.")
+    print(f"Messages had {args.bytes:,} bytes, and each round took {args.seconds:g} s.")
 
 
 if __name__ == "__main__":

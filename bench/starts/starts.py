@@ -10,7 +10,6 @@ import json
 import math
 import os
 import signal
-import statistics
 import sys
 import time
 from collections.abc import Iterator
@@ -20,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+from figures import log, spread, table
 from huggingface_hub import snapshot_download
 from kit import Cluster, fetch, is_running, wait_until
 from offline import has_left_network, leave_network
@@ -72,7 +72,7 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     is_correct = not options.rounds or report(measure_starts(options))
     if not options.no_memory:
-        compare_memory()
+        compare_memory(max(1, options.rounds))
     return int(not is_correct)
 
 
@@ -151,28 +151,23 @@ def are_servers_idle() -> bool:
 
 def report(cases: dict[str, Case]) -> bool:
     """Prints the times. Returns whether all responses were right."""
-    medians = {name: statistics.median(case.seconds) for name, case in cases.items()}
-    print("| First response | Median, s | Rounds | Of a plain start | In the model, s | Failed requests |")
-    print("|---|--:|---|--:|--:|--:|")
-    for name, case in cases.items():
-        rounds = ", ".join(f"{seconds:.2f}" for seconds in case.seconds)
-        ratio = medians[name] / medians["plain, from zero"]
-        in_model = statistics.median(case.model_seconds)
-        print(f"| {name} | {medians[name]:.2f} | {rounds} | {ratio:.3f} | {in_model:.2f} | {case.failed} |")
-    if ray := medians.get("Ray Serve, from zero"):
-        print(f"\nFrom zero, Ray Serve takes {ray / medians['preload, from zero']:.1f} times as long as `preload`.")
+    rows = (
+        [name, spread(case.seconds, ".2f"), spread(case.model_seconds, ".2f"), case.failed]
+        for name, case in cases.items()
+    )
+    print(table(["First response", "Seconds", "In the model, s", "Failed requests"], rows))
     first, *others = [vector for case in cases.values() for vector in case.vectors]
     wrong = sum(not math.dist(first, vector) < 1e-4 for vector in others)
-    print(f"\nWrong responses: {wrong}\n", flush=True)
+    log(f"wrong responses: {wrong}")
     return not wrong and not any(case.failed for name, case in cases.items() if name.startswith("preload"))
 
 
-def compare_memory() -> None:
-    sizes = {(form, replicas): measure_memory(form, replicas) for replicas in (1, 3) for form in FORMS}
-    print("| PSS, MiB | 1 replica | 3 replicas | Ratio | Of one plain replica |\n|---|--:|--:|--:|--:|")
-    for form in FORMS:
-        one, three = sizes[form, 1], sizes[form, 3]
-        print(f"| {form} | {one:.0f} | {three:.0f} | {three / one:.2f} | {three / sizes['plain', 1]:.2f} |")
+def compare_memory(rounds: int) -> None:
+    rows = [
+        [form, *(spread(measure_memory(form, replicas) for _ in range(rounds)) for replicas in (1, 3))]
+        for form in FORMS
+    ]
+    print(table(["PSS, MiB", "1 replica", "3 replicas"], rows))
 
 
 def measure_memory(form: str, replicas: int) -> float:

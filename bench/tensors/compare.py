@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import onnxruntime
 import psutil
+from figures import log, ratio, spread, table
 from huggingface_hub import hf_hub_download
 from kit import Cluster, Service
 from kit.triton import Triton, perf_analyzer
@@ -26,7 +27,7 @@ PROTOCOLS = {"http": "HTTP", "grpc": "gRPC"}
 # The number of FP32 values in a request, and of clients.
 LOADS = {"64 bytes": (16, 16), "600 kB": (150_000, 4)}
 MODEL_BATCH_SIZE, TOKENS = 8, 32
-PROCESSES = ("server", "agent", "worker", "client")
+PROCESSES = ("server", "agent", "worker")
 # This model does less than ours, because it does not join the requests of a batch into one array.
 TRITON_ECHO = """
 import triton_python_backend_utils as backend
@@ -35,7 +36,7 @@ class TritonPythonModel:
     def execute(self, requests):
         return [backend.InferenceResponse([backend.Tensor("y", each.inputs()[0].as_numpy())]) for each in requests]
 """
-#: The figures of one run: `rate`, `p99` in milliseconds, and the CPU microseconds per request of `PROCESSES`.
+#: The figures of one run: `rate`, `p99` in milliseconds, and the CPU microseconds per request of each process.
 Sample = dict[str, float]
 
 
@@ -91,7 +92,7 @@ def serve(venv: Path, **env: object) -> Iterator[dict[str, Target]]:
 
 
 def compare(load: str, runs: Mapping[str, Callable[[float], Sample]], options: argparse.Namespace) -> None:
-    """Prints a row for each run. Each round begins with another one, and ratios refer to the first of `runs`."""
+    """Prints a table. Each round begins with another run, and ratios refer to the first of `runs`."""
     names = list(runs)
     samples: dict[str, list[Sample]] = {name: [] for name in names}
     for run in runs.values():
@@ -100,13 +101,13 @@ def compare(load: str, runs: Mapping[str, Callable[[float], Sample]], options: a
         first = number % len(names)
         for name in names[first:] + names[:first]:
             samples[name].append(runs[name](options.seconds))
+            log(load, name, samples[name][-1])
+    rates, rows = {name: [each["rate"] for each in rounds] for name, rounds in samples.items()}, []
     for name, rounds in samples.items():
-        median = {key: statistics.median(each[key] for each in rounds) for key in rounds[0]}
-        ratios = [ours["rate"] / theirs["rate"] for ours, theirs in zip(rounds, samples[names[0]], strict=True)]
-        ratio = f"{statistics.median(ratios):.2f}x ({min(ratios):.2f} to {max(ratios):.2f})" if name != names[0] else ""
-        cells = [load, name, f"{median['rate']:,.0f}", ratio, f"{median['p99']:.1f}" if "p99" in median else ""]
-        cells += [f"{median[each]:,.0f}" if each in median else "" for each in PROCESSES]
-        print(f"| {' | '.join(cells)} |", flush=True)
+        p99 = f"{statistics.median(each['p99'] for each in rounds):.1f}" if "p99" in rounds[0] else ""
+        cpu = statistics.median(sum(each.get(process, 0) for process in PROCESSES) for each in rounds)
+        rows.append([name, spread(rates[name]), ratio(rates[name], rates[names[0]]), p99, f"{cpu:,.0f}"])
+    print(table([load, "Requests/s", "Ratio", "p99, ms", "CPU, µs/request"], rows), flush=True)
 
 
 def echo(options: argparse.Namespace) -> None:
@@ -161,8 +162,6 @@ def main() -> None:
     parser.add_argument("--threads", type=int, default=1, help="of ONNX Runtime, both alone and in the worker")
     parser.add_argument("--triton-flag", action="append", default=[], help="further option of tritonserver")
     options = parser.parse_args()
-    print(f"| load | server | requests/s | ratio (range) | p99, ms | {' | '.join(f'{n}, µs' for n in PROCESSES)} |")
-    print("|---|---|" + "--:|" * (3 + len(PROCESSES)))
     for part in options.parts:
         parts[part](options)
 

@@ -32,7 +32,7 @@ def compare(commands: dict[str, str], service: str, rounds: int, seconds: float)
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("local", type=Path, help="wheel of `make wheel`, to which the ratios refer")
+    parser.add_argument("local", type=Path, help="wheel of `make wheel`")
     parser.add_argument("release", type=Path, help="wheel of `make release`")
     parser.add_argument("--services", nargs="+", choices=LOADS, default=list(LOADS))
     parser.add_argument("--rounds", type=int, default=6)
