@@ -88,7 +88,7 @@ jobs:
         run: make demo DEMO_ARGS=--once
       # Tests may skip here, because a Mac lacks programs such as strace.
       - if: ${{ !cancelled() && matrix.name == 'make' }}
-        run: CI=false make --keep-going test
+        run: CI=false make test --keep-going
 
   full:
     name: make test-full PARTS=${{ matrix.part }}
