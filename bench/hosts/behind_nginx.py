@@ -29,6 +29,8 @@ http {{
     scgi_temp_path scgi;
     uwsgi_temp_path uwsgi;
     keepalive_requests 1000000000;
+    keepalive_timeout 1h;
+    proxy_ignore_client_abort on;  # otherwise, the end of each turn closes the TLS connections
     client_max_body_size 2m;
     client_body_buffer_size {buffer};
     proxy_request_buffering {buffering};
@@ -43,6 +45,7 @@ http {{
     upstream next {{
         server {upstream};
         keepalive 256;
+        keepalive_timeout 1h;
         keepalive_requests 1000000000;
     }}
     server {{
