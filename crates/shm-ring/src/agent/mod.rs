@@ -284,7 +284,7 @@ impl AgentChannel {
         if std::mem::take(&mut state.is_waiting) {
             state.responses.end_wait();
             if is_portable() {
-                // A full pipe would wake nobody. The rest of this function handles the reasons for all rings so far.
+                // A full pipe would end no wait. The rest of this function handles the reasons for all rings so far.
                 self.agent_doorbell.clear();
             }
         }

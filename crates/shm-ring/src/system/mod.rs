@@ -1,4 +1,4 @@
-//! What differs between Linux and macOS (ADR 93).
+//! Code that differs between Linux and macOS (ADR 93).
 //!
 //! The *portable* code uses only what both systems have, so that tests on Linux can run it.
 

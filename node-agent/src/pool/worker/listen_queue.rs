@@ -1,4 +1,4 @@
-//! Tells a busy Unix socket from a closed one on macOS, which refuses connections to both (ADR 93).
+//! Distinguishes a busy Unix socket from a closed one on macOS, which refuses connections to both (ADR 93).
 //!
 //! A server accepts connections in their order. So its queue is empty once the newest one has delivered data or its end.
 
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 
-/// What the agent knows about the connections that a server has not accepted yet.
+/// Tracks the connections that a server has not accepted yet.
 #[derive(Debug, Default)]
 pub(super) struct ListenQueue {
     /// Number of the newest connection. The lock keeps the numbers in the order of the queue.
