@@ -16,7 +16,7 @@ ACTIONS = NODE_ACTIONS + JOB_ACTIONS + pipeline_actions("ours")
 OTHER_METHODS = ["HEAD", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE"]
 MARKUP = '</script><img src=x onerror="alert(1)">'
 OLD_FIELDS = {"silent_ms", "refusal", "bounds", "node_labels"}
-VOLATILE_FIELDS = {"last_contact_ms", "matched", "memory", "cpu_percent", "load", "traffic"}
+VOLATILE_FIELDS = {"last_contact_ms", "matched", "memory", "cpu_percent", "load", "traffic", "quic_links", "tcp_links"}
 
 
 @pytest.fixture(scope="module")
