@@ -3,6 +3,7 @@
 import json
 import signal
 import socket
+import sys
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
@@ -138,8 +139,8 @@ def wait_for_test():
         with pytest.raises(OSError, match="Address already in use"):
             socket.create_server((host, int(port)))
         # The port is not open yet, so clients cannot connect before the service is ready.
-        with pytest.raises(ConnectionRefusedError):
-            socket.create_connection((host, int(port)))
+        with pytest.raises(TimeoutError if sys.platform == "darwin" else ConnectionRefusedError):
+            socket.create_connection((host, int(port)), 3)
         (tmp_path / "continue").touch()
         service.wait_for_log("http service is running", 1)
         assert service.stop() == 0

@@ -24,8 +24,8 @@ pub fn local_address(mut bound: SocketAddr) -> SocketAddr {
     bound
 }
 
-/// A TCP port that is bound but not listening yet. Until [`Port::listen`] is called, the kernel rejects connections
-/// immediately.
+/// A TCP port that is bound but not listening yet. Until [`Port::listen`] is called, Linux rejects connections
+/// immediately, and macOS lets them wait.
 #[derive(Debug)]
 pub struct Port {
     socket: Socket,
@@ -97,8 +97,10 @@ mod tests {
         let address = first.local_addr();
         let second = Port::bind(address).unwrap_err();
         assert_eq!(second.kind(), io::ErrorKind::AddrInUse);
-        let connection = TcpStream::connect(address).await.unwrap_err();
-        assert_eq!(connection.kind(), io::ErrorKind::ConnectionRefused);
+        if cfg!(target_os = "linux") {
+            let connection = TcpStream::connect(address).await.unwrap_err();
+            assert_eq!(connection.kind(), io::ErrorKind::ConnectionRefused);
+        }
         let _listener = first.listen().unwrap();
         let third = Port::bind(address).unwrap_err();
         assert_eq!(third.kind(), io::ErrorKind::AddrInUse);

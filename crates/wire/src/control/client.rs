@@ -512,6 +512,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "a reserved port refuses nothing")]
     async fn calls_fail_in_time_if_the_control_plane_is_unreachable() {
         // The port is reserved, but nothing listens on it.
         let port = crate::port::Port::bind("127.0.0.1:0".parse().unwrap()).unwrap();

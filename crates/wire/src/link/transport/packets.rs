@@ -180,7 +180,11 @@ mod tests {
                 missing -= receive(&socket).await;
             }
         }
-        assert!(socket.readable.wait().now_or_never().is_none());
+        // On macOS, one packet is a full batch, so more may follow.
+        assert_eq!(
+            socket.readable.wait().now_or_never().is_none(),
+            cfg!(target_os = "linux")
+        );
     }
 
     #[tokio::test]
