@@ -130,7 +130,9 @@ async fn receive(
                 if silence > MAX_PAUSE || undelivered > MAX_PAUSE && silence > SILENCE_LIMIT {
                     return LinkError::Silent(MAX_PAUSE);
                 }
-                if silence.max(undelivered) > SILENCE_LIMIT {
+                let is_silent = silence.max(undelivered) > SILENCE_LIMIT;
+                link.sender.set_silent(is_silent);
+                if is_silent {
                     if suspended.is_none() {
                         tracing::warn!(node = %link.node, "node is silent, and gets no new requests");
                         suspended = Some(registry.suspend(id, &target));

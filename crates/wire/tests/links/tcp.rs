@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use mosec_wire::LinkError;
 use mosec_wire::link::transport::{ALPN, FrameReceiver, QuicConnector, QuicListener, Settings};
@@ -54,8 +54,8 @@ pub(crate) async fn bind_both() -> (UdpSocket, TcpListener) {
     }
 }
 
-/// Forwards the packets of one upstream while `is_open`, and all packets of the agent.
-pub(crate) async fn forward_udp(front: UdpSocket, agent: SocketAddr, is_open: Arc<AtomicBool>) {
+/// Forwards the packets of one upstream that have at most `max_bytes`, and all packets of the agent.
+pub(crate) async fn forward_udp(front: UdpSocket, agent: SocketAddr, max_bytes: Arc<AtomicUsize>) {
     let back = UdpSocket::bind(loopback()).await.unwrap();
     back.connect(agent).await.unwrap();
     let (mut from_upstream, mut from_agent) = (vec![0; 65_536], vec![0; 65_536]);
@@ -65,7 +65,7 @@ pub(crate) async fn forward_udp(front: UdpSocket, agent: SocketAddr, is_open: Ar
         tokio::select! {
             Ok((bytes, peer)) = front.recv_from(&mut from_upstream) => {
                 upstream = Some(peer);
-                if is_open.load(Relaxed) {
+                if bytes <= max_bytes.load(Relaxed) {
                     let _ = back.send(&from_upstream[..bytes]).await;
                 }
             }
@@ -87,7 +87,7 @@ async fn start_proxy(
 ) -> (SocketAddr, Option<JoinHandle<Streams>>) {
     let (front, listener) = bind_both().await;
     let address = front.local_addr().unwrap();
-    tokio::spawn(forward_udp(front, agent, Arc::new(true.into())));
+    tokio::spawn(forward_udp(front, agent, Arc::new(usize::MAX.into())));
     let forward = |max_bytes| async move {
         let (mut upstream, _) = listener.accept().await.unwrap();
         let mut agent = TcpStream::connect(agent).await.unwrap();

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use mosec_wire::LinkError;
@@ -27,7 +27,7 @@ struct Network {
     accepted: mpsc::UnboundedReceiver<Connection>,
     connector: QuicConnector,
     address: String,
-    has_udp: Arc<AtomicBool>,
+    max_udp_bytes: Arc<AtomicUsize>,
     /// While this is true, the port acknowledges data, but forwards none.
     is_paused: watch::Sender<bool>,
     /// Ends all TCP connections, also later ones.
@@ -50,7 +50,7 @@ impl Network {
             listener: listener.clone(),
             accepted,
             address: tcp.local_addr().unwrap().to_string(),
-            has_udp: Arc::default(),
+            max_udp_bytes: Arc::default(),
             is_paused: watch::Sender::new(false),
             cut: CancellationToken::new(),
             connections: TaskTracker::new(),
@@ -60,7 +60,7 @@ impl Network {
                 let _ = links.send(link);
             }
         });
-        tokio::spawn(forward_udp(udp, agent, network.has_udp.clone()));
+        tokio::spawn(forward_udp(udp, agent, network.max_udp_bytes.clone()));
         let (cut, connections) = (network.cut.clone(), network.connections.clone());
         let is_paused = network.is_paused.clone();
         tokio::spawn(async move {
@@ -198,13 +198,38 @@ async fn links_move_to_udp_when_it_works_and_back_when_it_stops() {
         let (network, pair) = linked().await;
         let mut link = pair.upstream;
         for has_udp in [true, false] {
-            network.has_udp.store(has_udp, Relaxed);
+            network
+                .max_udp_bytes
+                .store(if has_udp { usize::MAX } else { 0 }, Relaxed);
             let successor = network
                 .connector
                 .successor(&network.address, &link.peer.name, &link.sender, 0);
             link = successor.await;
             assert_eq!(link.sender.is_tcp_only(), !has_udp);
         }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_silent_link_moves_to_tcp_although_small_packets_arrive() {
+    bounded(async {
+        let (network, pair) = linked().await;
+        let (connector, node) = (&network.connector, &pair.upstream.peer.name);
+        network.max_udp_bytes.store(usize::MAX, Relaxed);
+        let link = connector
+            .successor(&network.address, node, &pair.upstream.sender, 0)
+            .await;
+        network.max_udp_bytes.store(1000, Relaxed);
+        link.sender.set_silent(true);
+        let sender = link.sender.clone();
+        tokio::spawn(async move {
+            while sender.send(batch(1, [pattern(1, 1)])).is_ok() {
+                sleep(Duration::from_millis(200)).await;
+            }
+        });
+        let successor = connector.successor(&network.address, node, &link.sender, 0).await;
+        assert!(successor.sender.is_tcp_only());
     })
     .await;
 }
@@ -222,7 +247,7 @@ async fn udp_is_preferred_even_if_tcp_connects_first() {
             while network.connections.is_empty() {
                 sleep(Duration::from_millis(5)).await;
             }
-            network.has_udp.store(true, Relaxed);
+            network.max_udp_bytes.store(usize::MAX, Relaxed);
         };
         let (link, ()) = tokio::join!(network.connector.connect(&network.address, None), open_udp);
         assert!(!link.unwrap().sender.is_tcp_only());

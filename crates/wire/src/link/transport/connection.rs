@@ -97,6 +97,8 @@ struct QueueState {
     frames: Vec<QueuedFrame>,
     /// Whether new frames are discarded. Frames in the queue are still sent.
     is_closed: bool,
+    /// See [`FrameSender::set_silent`].
+    is_silent: bool,
 }
 
 struct QueuedFrame {
@@ -172,6 +174,15 @@ impl FrameSender {
     pub(super) fn acknowledgements(&self) -> Option<(std::net::SocketAddr, u64)> {
         let quic = self.quic.as_ref()?;
         Some((quic.remote_address(), quic.stats().frame_rx.acks))
+    }
+
+    /// Records whether frames have stopped arriving in either direction. A silent link may get a successor.
+    pub fn set_silent(&self, is_silent: bool) {
+        self.queue.state.lock().is_silent = is_silent;
+    }
+
+    pub(super) fn is_silent(&self) -> bool {
+        self.queue.state.lock().is_silent
     }
 
     /// Ends the link after all frames have been sent.

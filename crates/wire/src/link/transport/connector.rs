@@ -120,8 +120,12 @@ impl QuicConnector {
         }
         while let Some(before @ (mut peer, _)) = link.acknowledgements() {
             peer.set_ip(peer.ip().to_canonical());
-            let is_stalled = || link.acknowledgements() == Some(before);
+            let has_no_acks = || link.acknowledgements() == Some(before);
+            let was_silent = link.is_silent();
             sleep(STALL_TIME).await;
+            // If the MTU has fallen below the minimum of QUIC, small packets still arrive.
+            let loses_frames = was_silent && !has_no_acks();
+            let is_stalled = || has_no_acks() || (loses_frames && link.is_silent());
             // An agent that only pauses completes no handshake either, and afterwards it acknowledges packets again.
             let responds = timeout(
                 self.settings.connect_timeout,
