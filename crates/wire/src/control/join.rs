@@ -171,12 +171,13 @@ async fn join(
             if !is_transient(status.code()) {
                 return Err(JoinError::Rejected(status.message().to_owned()));
             }
-            tracing::warn!(
-                address,
-                error = status.message(),
-                "cannot join the cluster; trying again"
-            );
-            attempts.record(address, is_response, status.message());
+            if attempts.record(address, is_response, status.message()) {
+                tracing::warn!(
+                    address,
+                    error = status.message(),
+                    "cannot join the cluster; trying again"
+                );
+            }
             report_progress(&format!(
                 "no certificate yet, trying for up to {JOIN_TIMEOUT:?}: {}",
                 attempts.reasons()
@@ -199,10 +200,12 @@ struct FailedAttempts {
 
 impl FailedAttempts {
     /// Records a failed attempt. `is_response` is true if a member responded, and false if the connection failed.
-    fn record(&mut self, address: &str, is_response: bool, problem: &str) {
+    /// Returns whether the problem differs from the last one at this address.
+    fn record(&mut self, address: &str, is_response: bool, problem: &str) -> bool {
         self.count += 1;
         self.last
-            .insert(address.to_owned(), (is_response, problem.to_owned()));
+            .insert(address.to_owned(), (is_response, problem.to_owned()))
+            .is_none_or(|(_, last)| last != problem)
     }
 
     /// Returns the responses of members, followed by connection failures. Responses come first because they
@@ -264,9 +267,9 @@ mod tests {
     #[test]
     fn responses_come_before_connection_failures() {
         let mut attempts = FailedAttempts::default();
-        attempts.record("a:1", false, "connection refused");
-        attempts.record("b:1", true, "no leader is known");
-        attempts.record("a:1", false, "connection refused");
+        assert!(attempts.record("a:1", false, "connection refused"));
+        assert!(attempts.record("b:1", true, "no leader is known"));
+        assert!(!attempts.record("a:1", false, "connection refused"));
         assert_eq!(
             attempts.reasons(),
             "b:1 responded: no leader is known; a:1: connection refused"
@@ -282,7 +285,7 @@ mod tests {
         let mut attempts = FailedAttempts::default();
         // Only the last result of each address counts.
         attempts.record("a:1", true, "no leader is known");
-        attempts.record("a:1", false, "connection refused");
+        assert!(attempts.record("a:1", false, "connection refused"));
         assert_eq!(
             attempts.into_error("a:1".into()).to_string(),
             "the control plane is unavailable (2 attempts at a:1): a:1: connection refused"
