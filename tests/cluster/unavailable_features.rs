@@ -34,9 +34,10 @@ async fn a_stage_serves_without_them_and_each_has_one_message() -> anyhow::Resul
     }
 
     let file = cluster.write_manifest(&manifest("isolated", "node_selector: {isolation: 'on'}"))?;
-    let output = cluster.mosectl(&["deploy", "--timeout", "30s", &file])?;
-    assert!(!output.status.success());
-    assert_contains(&String::from_utf8_lossy(&output.stderr), &["isolation=on"]);
+    let output = cluster.mosectl(&["plan", "-f", &file])?;
+    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{text}");
+    assert_contains(&text, &["a has label isolation=unavailable, not on"]);
     cluster.clean_up();
     Ok(())
 }

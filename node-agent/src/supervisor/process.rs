@@ -546,20 +546,18 @@ fn open_metrics_socket(replica: &Replica, inputs: &Inputs) -> Option<MetricsSock
 
 /// Limits the memory of a process that has just started, if the kernel permits it.
 fn try_limit_memory(pid: u32, bytes: u64) -> Option<MemoryLimit> {
+    const EFFECT: &str = "workers that exceed the `memory` of their stage are reported";
     static LOG_ONCE: Once = Once::new();
     let log_error = |error: std::io::Error| {
-        let (error, reason) = match mosec_shm_ring::system::is_portable() {
-            true => (None, "memory limits are unavailable on macOS"),
-            false => (
-                Some(tracing::field::display(error)),
-                "this agent cannot create cgroups",
+        LOG_ONCE.call_once(|| match mosec_shm_ring::system::is_portable() {
+            // `mosectl up` shows only warnings.
+            true => tracing::warn!(
+                "the memory of workers is not limited, because memory limits are unavailable on macOS; {EFFECT}"
             ),
-        };
-        LOG_ONCE.call_once(|| {
-            tracing::info!(
-                error,
-                "the memory of workers is not limited, because {reason}; workers that exceed the `memory` of their stage are reported"
-            );
+            false => tracing::info!(
+                %error,
+                "the memory of workers is not limited, because this agent cannot create cgroups; {EFFECT}"
+            ),
         });
     };
     limit_memory(pid, bytes).map_err(log_error).ok()
