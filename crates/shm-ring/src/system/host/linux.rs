@@ -20,7 +20,7 @@ pub fn pids() -> Vec<Pid> {
     Vec::from_iter(entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)))
 }
 
-/// Returns `None` if the process is gone or hidden.
+/// Returns `None` if the process does not exist or is hidden.
 pub fn process(pid: Pid) -> Option<Process> {
     parse_process(pid, &read(pid, "stat"))
 }
