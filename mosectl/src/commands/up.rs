@@ -291,10 +291,7 @@ fn announce(report: &Report, context: &Context) -> Result<Option<PublishedContex
         ..
     } = context;
     if published.is_none() {
-        let mut identity = identity.display().to_string();
-        if identity.contains(|it: char| !it.is_alphanumeric() && !"/._-".contains(it)) {
-            identity = format!("'{}'", identity.replace('\'', r"'\''"));
-        }
+        let identity = terminal::quote_for_shell(&identity.to_string_lossy());
         print_to_stderr(&format!(
             "another `mosectl up` is running here: to use the new cluster, export MOSEC_CONTROL_PLANE={} MOSEC_IDENTITY={identity}\n",
             control_plane.join(",")

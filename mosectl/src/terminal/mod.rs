@@ -74,6 +74,14 @@ pub(crate) fn try_print(text: &str) -> std::io::Result<bool> {
     }
 }
 
+/// Returns `text` as one word of a command that users can paste.
+pub(crate) fn quote_for_shell(text: &str) -> String {
+    if text.chars().all(|it| it.is_alphanumeric() || "/._-".contains(it)) {
+        return text.to_owned();
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
 /// Removes escape sequences from a line of a program's output, because they could move the cursor or change the
 /// terminal's state. If `colours` is true, keeps sequences that set colours, and resets the colour at the end.
 pub(crate) fn sanitize_output(text: &str, colours: bool) -> String {
@@ -224,6 +232,12 @@ fn terminal_size(terminal: impl AsFd) -> (usize, usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_path_in_a_command_stays_one_word() {
+        assert_eq!(quote_for_shell("./my-cluster/admin"), "./my-cluster/admin");
+        assert_eq!(quote_for_shell("it's $here"), r"'it'\''s $here'");
+    }
 
     #[test]
     fn details_fit_the_terminal() {

@@ -224,9 +224,10 @@ fn next_steps(args: &Init, hosts: &[Host]) -> String {
         "{dir}/ca contains the key of the certificate authority: keep an offline copy\n\
          {dir}/{SECRETS_KEY_FILE} decrypts the secrets, also in backups: keep an offline copy\n\
          then run here:\n  \
-         export MOSEC_CONTROL_PLANE={} MOSEC_IDENTITY={dir}/admin\n  \
+         export MOSEC_CONTROL_PLANE={} MOSEC_IDENTITY={}\n  \
          mosectl cluster status\n",
-        args.members.join(",")
+        args.members.join(","),
+        terminal::quote_for_shell(&format!("{dir}/admin"))
     );
     text
 }
