@@ -299,6 +299,23 @@ async fn an_agent_of_an_earlier_release_is_reported_with_advice() {
 }
 
 #[tokio::test]
+async fn a_refused_tcp_connection_is_reported() {
+    let identity = ClusterCa::create().unwrap().issue(Role::Gateway, "edge").unwrap();
+    let connector = QuicConnector::new(identity, Settings::default()).unwrap();
+    let (_udp, tcp) = bind_both().await;
+    let peer = tcp.local_addr().unwrap().to_string();
+    // While this connection exists, no other test gets the port.
+    let _ends = (
+        TcpStream::connect(&peer).await.unwrap(),
+        tcp.accept().await.unwrap(),
+    );
+    drop(tcp);
+    let error = connector.connect(&peer, None).await.unwrap_err().to_string();
+    let expected = "no response within 3s; over TCP: connection refused: ";
+    assert!(error.contains(expected), "{error}");
+}
+
+#[tokio::test]
 async fn invalid_packets_and_idle_connections_do_not_prevent_links_over_udp() {
     bounded(async {
         let network = Network::start(Settings::default()).await;

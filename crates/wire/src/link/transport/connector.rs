@@ -123,7 +123,8 @@ impl QuicConnector {
             let has_no_acks = || link.acknowledgements() == Some(before);
             let was_silent = link.is_silent();
             sleep(STALL_TIME).await;
-            // If the MTU has fallen below the minimum of QUIC, small packets still arrive.
+            // If the MTU has fallen below the minimum of QUIC, small packets still arrive. And an agent that receives nothing
+            // repeats its last acknowledgement.
             let loses_frames = was_silent && !has_no_acks();
             let is_stalled = || has_no_acks() || (loses_frames && link.is_silent());
             // An agent that only pauses completes no handshake either, and afterwards it acknowledges packets again.
@@ -190,7 +191,7 @@ impl QuicConnector {
         }
         loop {
             let opened = tcp::connect_tls(address, &self.carrier_connector).await;
-            *cause = opened.as_ref().err().and_then(describe_tls_error);
+            *cause = opened.as_ref().err().map(describe_tcp_error);
             if has_head_start {
                 sleep(time_limit / 4).await;
             }
@@ -331,20 +332,23 @@ impl From<io::Error> for ConnectError {
     }
 }
 
-/// Describes why TLS has failed. Returns `None` if the port cannot be reached, which the error of UDP already says.
-fn describe_tls_error(error: &io::Error) -> Option<String> {
+/// Describes why a TCP connection or its TLS handshake has failed.
+fn describe_tcp_error(error: &io::Error) -> String {
     let tls = error
         .get_ref()
         .and_then(|error| error.downcast_ref::<rustls::Error>());
     match (tls, error.kind()) {
         (Some(rustls::Error::AlertReceived(rustls::AlertDescription::NoApplicationProtocol)), _) => {
-            Some("the agent needs UDP: upgrade it, or open its UDP port".into())
+            "the agent needs UDP: upgrade it, or open its UDP port".into()
         }
-        (Some(error), _) => Some(error.to_string()),
+        (Some(error), _) => error.to_string(),
         (None, io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe) => {
-            Some("the connection was closed: check that the agent runs behind this port".into())
+            "the connection was closed: check that the agent runs behind this port".into()
         }
-        (None, _) => None,
+        (None, io::ErrorKind::ConnectionRefused) => {
+            "connection refused: check that the agent or its tunnel listens on this port".into()
+        }
+        (None, _) => error.to_string(),
     }
 }
 
