@@ -1,7 +1,7 @@
 """Nodes serve without UDP, and while it comes and goes."""
 
 import pytest
-from kit import HOST, TIMEOUT, Cluster, Load, call
+from kit import HOST, ROOT, TIMEOUT, Cluster, Load, call
 from links import traffic
 
 pytestmark = traffic.needs_own_network
@@ -36,6 +36,23 @@ def test_no_request_fails_if_udp_begins_and_stops_under_load(cluster):
         traffic.wait_for_links(cluster, "agent-1", tcp=1)
         load.wait_for_responses(5)
     traffic.check_every_kind(cluster)
+
+
+def test_requests_move_to_tcp_before_the_link_fails_if_udp_stops_in_one_direction():
+    with traffic.udp_allowed(HOST), Cluster() as cluster:
+        cluster.start()
+        stages = [{"name": "echo", "worker": "every_kind:Echo"}]
+        cluster.deploy(
+            {"pipeline": "echo", "source": ROOT / "tests/links/service", "timeout": "100s", "stages": stages}
+        )
+        traffic.wait_for_links(cluster, "agent-1", quic=1)
+        with Load(*[lambda: traffic.echoes(f"{cluster.url}/inference", 100)] * 4) as load:
+            load.wait_for_responses(5)
+            with traffic.incoming_udp_dropped(cluster.addresses["agent-1"]):
+                load.wait_for_responses(5)
+                gateway = cluster.daemons["gateway-1"]
+                assert gateway.log_fields("link is up")[-1]["transport"] == "tcp"
+                assert not gateway.log_fields("link lost")
 
 
 @pytest.mark.long

@@ -12,13 +12,21 @@ from websockets.sync.client import connect
 needs_own_network = pytest.mark.skipif("MOSEC_TEST_WITHOUT_UDP" not in os.environ, reason="run `make test-links`")
 
 
-@contextlib.contextmanager
 def udp_allowed(host):
-    subprocess.run(["nft", f"add element inet without_udp open {{ {host} }}"], check=True)
+    return _in_set("open", host)
+
+
+def incoming_udp_dropped(address):
+    return _in_set("closed", address.replace(":", " . "))
+
+
+@contextlib.contextmanager
+def _in_set(name, element):
+    subprocess.run(["nft", f"add element inet without_udp {name} {{ {element} }}"], check=True)
     try:
         yield
     finally:
-        subprocess.run(["nft", f"delete element inet without_udp open {{ {host} }}"], check=True)
+        subprocess.run(["nft", f"delete element inet without_udp {name} {{ {element} }}"], check=True)
 
 
 def wait_for_links(cluster, name, quic=0, tcp=0):
