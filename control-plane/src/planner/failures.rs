@@ -77,7 +77,7 @@ impl StartFailures {
             evicted: BTreeSet::new(),
             occupied: self.occupied.clone(),
             partitions: self.partitions.clone(),
-            stranded: BTreeSet::new(),
+            stranded: BTreeMap::new(),
         }
     }
 }

@@ -77,17 +77,16 @@ pub struct Avoid {
     pub evicted: BTreeSet<Placement>,
     pub occupied: BTreeMap<NodeId, Occupied>,
     pub partitions: Partitions,
-    /// The nodes on which each stage would be cut off. The planner derives them from `partitions`.
-    pub stranded: BTreeSet<(StageIndex, NodeId)>,
+    /// The nodes on which each stage would be cut off, and why. The planner derives them from `partitions`.
+    pub stranded: BTreeMap<(StageIndex, NodeId), Obstacle>,
 }
 
 impl Avoid {
     fn link_obstacle(&self, stage: StageIndex, node: &NodeId) -> Option<Obstacle> {
-        let is_stranded = !self.stranded.is_empty() && self.stranded.contains(&(stage, node.clone()));
-        is_stranded.then(|| match self.partitions.from_gateways.contains(node) {
-            true => Obstacle::Unreachable,
-            false => Obstacle::Partitioned,
-        })
+        if self.stranded.is_empty() {
+            return None;
+        }
+        self.stranded.get(&(stage, node.clone())).cloned()
     }
 
     fn is_stranded(&self, at: &Placement) -> bool {

@@ -5,7 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use mosec_types::topology::{Deployment, NodeHealth, Placement};
 use mosec_types::{NodeId, PipelineSpec, StageIndex};
 
-use super::{Avoid, Coverage, Input, Plan, plan_stages};
+use super::{Avoid, Coverage, Input, Obstacle, Plan, plan_stages};
+
+/// Number of plans within which a return to the current placements is detected.
+const MAX_CYCLE: usize = 8;
 
 /// A stage on a node.
 pub(crate) type Site<'a> = (StageIndex, &'a NodeId);
@@ -53,6 +56,20 @@ impl Partitions {
         }
     }
 
+    /// Returns why a site is stranded among these `placements`.
+    fn obstacle(&self, spec: &PipelineSpec, placements: &[&Placement], (stage, node): Site<'_>) -> Obstacle {
+        let broken = spec.edges().find_map(|edge| {
+            placements.iter().find_map(|peer| {
+                if edge == (peer.stage, stage) && !self.is_open(Some(&peer.node), node) {
+                    return Some(Obstacle::NoLinkFrom(peer.node.clone()));
+                }
+                (edge == (stage, peer.stage) && !self.is_open(Some(node), &peer.node))
+                    .then(|| Obstacle::NoLinkTo(peer.node.clone()))
+            })
+        });
+        broken.unwrap_or(Obstacle::Unreachable)
+    }
+
     /// Returns whether only one agent has failed to reach a node, so that the fault may be at either end.
     fn is_ambiguous(&self, node: &NodeId) -> bool {
         self.is_open(None, node) && self.from_agents.get(node).is_some_and(|it| it.len() == 1)
@@ -92,8 +109,38 @@ pub(crate) fn stranded<'a>(
     found
 }
 
-/// Plans a revision so that each gateway reaches a replica of its first stages, as far as the nodes have room.
+/// Plans a revision around the broken links.
+///
+/// A move can cut off neighbors, which then move too. If that leads back to the current placements without any gain, they stay.
 pub(super) fn plan(input: Input<'_>) -> Plan {
+    let (first, current, partitions) = (
+        plan_for_gateways(input),
+        &input.deployment.placements,
+        &input.avoid.partitions,
+    );
+    if (partitions.is_empty() && partitions.of_each_gateway.is_empty()) || first.placements == *current {
+        return first;
+    }
+    let (mut deployment, mut best) = (input.deployment.clone(), first.coverage);
+    deployment.placements.clone_from(&first.placements);
+    for _ in 1..MAX_CYCLE {
+        let next = plan_for_gateways(Input {
+            deployment: &deployment,
+            ..input
+        });
+        if next.placements == *current && next.coverage <= best {
+            return next;
+        }
+        if next.placements == deployment.placements {
+            break;
+        }
+        (deployment.placements, best) = (next.placements, best.min(next.coverage));
+    }
+    first
+}
+
+/// Plans a revision so that each gateway reaches a replica of its first stages, as far as the nodes have room.
+fn plan_for_gateways(input: Input<'_>) -> Plan {
     let (plan, deployment) = (plan_linked(input), input.deployment);
     let unreached = &input.avoid.partitions.of_each_gateway;
     if unreached.is_empty() {
@@ -115,7 +162,9 @@ pub(super) fn plan(input: Input<'_>) -> Plan {
                 .any(|nodes| staying.iter().all(|at| nodes.contains(&at.node)))
         {
             let nodes = unreached.iter().flatten().filter(|node| stays(node));
-            avoid.stranded.extend(nodes.map(|node| (stage, node.clone())));
+            avoid
+                .stranded
+                .extend(nodes.map(|node| ((stage, node.clone()), Obstacle::PartlyUnreachable)));
         }
     }
     if avoid.stranded.is_empty() {
@@ -150,7 +199,7 @@ fn plan_linked(input: Input<'_>) -> Plan {
         && (deployment.spec.routes.len() > 1 || deployment.spec.calls().next().is_some());
     let is_ambiguous = avoid
         .stranded
-        .iter()
+        .keys()
         .any(|(_, node)| partitions.is_ambiguous(node));
     if plan.coverage != Coverage::Missing || may_serve || !is_ambiguous {
         return plan;
@@ -158,7 +207,9 @@ fn plan_linked(input: Input<'_>) -> Plan {
     std::cmp::min_by_key(plan, plan_moving(input, Mover::Sender).0, |it| it.coverage)
 }
 
-/// Plans again until no new replica is stranded, because that depends on the places of its neighbors.
+/// Plans again until no further replica is stranded, because that depends on the places of its neighbors.
+///
+/// This includes current replicas that the plan cuts off. Otherwise, it would seem complete, and the next one would undo it.
 fn plan_moving(input: Input<'_>, mover: Mover) -> (Plan, Avoid) {
     let (partitions, spec, current) = (
         &input.avoid.partitions,
@@ -172,17 +223,27 @@ fn plan_moving(input: Input<'_>, mover: Mover) -> (Plan, Avoid) {
                 .get(&at.node)
                 .is_some_and(|it| it.health != NodeHealth::Down)
         };
-        let sites = stranded(spec, placements.iter().filter(runs), mover, |from, to| {
+        let running = Vec::from_iter(placements.iter().filter(runs));
+        let sites = stranded(spec, running.iter().copied(), mover, |from, to| {
             partitions.is_open(from, to)
         });
-        BTreeSet::from_iter(sites.into_iter().map(|(stage, node)| (stage, node.clone())))
+        let explain = |site: Site<'_>| {
+            (
+                (site.0, site.1.clone()),
+                partitions.obstacle(spec, &running, site),
+            )
+        };
+        BTreeMap::from_iter(sites.into_iter().map(explain))
     };
     let mut avoid = input.avoid.clone();
     avoid.stranded.extend(find(current));
     for stage in spec.routes.iter().filter_map(|route| route.first()) {
-        avoid
-            .stranded
-            .extend(partitions.from_gateways.iter().map(|node| (stage, node.clone())));
+        avoid.stranded.extend(
+            partitions
+                .from_gateways
+                .iter()
+                .map(|node| ((stage, node.clone()), Obstacle::Unreachable)),
+        );
     }
     loop {
         let plan = plan_stages(Input {
@@ -190,8 +251,15 @@ fn plan_moving(input: Input<'_>, mover: Mover) -> (Plan, Avoid) {
             ..input
         });
         let mut found = find(&plan.placements);
-        found.retain(|(stage, node)| !current.iter().any(|at| at.stage == *stage && at.node == *node));
-        if found.is_subset(&avoid.stranded) {
+        found.retain(|site, _| !avoid.stranded.contains_key(site));
+        // New replicas give way first, which may save the current ones.
+        let is_new = |(stage, node): &(StageIndex, NodeId)| {
+            !current.iter().any(|at| at.stage == *stage && at.node == *node)
+        };
+        if found.keys().any(is_new) {
+            found.retain(|site, _| is_new(site));
+        }
+        if found.is_empty() {
             return (plan, avoid);
         }
         avoid.stranded.extend(found);

@@ -24,8 +24,12 @@ pub enum Obstacle {
     Draining,
     /// No gateway can connect to the node.
     Unreachable,
-    /// Requests cannot pass between the node and those of a neighboring stage.
-    Partitioned,
+    /// One of several gateways cannot connect to the node.
+    PartlyUnreachable,
+    /// This node, which has the previous stage or a caller, cannot connect to the node.
+    NoLinkFrom(NodeId),
+    /// The node cannot connect to this one, which has the next stage or a callee.
+    NoLinkTo(NodeId),
     /// The agent lacks a feature of the revision.
     Outdated(Feature),
     /// The features of the agent are not known yet.
@@ -53,15 +57,29 @@ pub enum Obstacle {
     },
 }
 
+impl Obstacle {
+    fn link_fix(&self) -> Option<&'static str> {
+        match self {
+            Self::Unreachable | Self::PartlyUnreachable => {
+                Some("open the node's port to the gateways, or correct its `--advertise`")
+            }
+            Self::NoLinkFrom(_) | Self::NoLinkTo(_) => {
+                Some("let these nodes connect, or put both stages on one node with `node_selector`")
+            }
+            _ => None,
+        }
+    }
+}
+
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotUp(health) => write!(f, "is {}", health.name()),
             Self::Draining => f.write_str("is drained"),
             Self::Unreachable => f.write_str("is unreachable from all gateways (see `mosectl node list`)"),
-            Self::Partitioned => {
-                f.write_str("has no link with the nodes of a neighboring stage (see `mosectl node list`)")
-            }
+            Self::PartlyUnreachable => f.write_str("is unreachable from a gateway (see `mosectl node list`)"),
+            Self::NoLinkFrom(node) => write!(f, "is unreachable from node {node}, which sends to this stage"),
+            Self::NoLinkTo(node) => write!(f, "cannot reach node {node}, to which this stage sends"),
             Self::Outdated(feature) => write!(f, "runs a build without {feature}"),
             Self::Unreported => f.write_str("has not reported its features yet"),
             Self::Full(shortage) => shortage.fmt(f),
@@ -92,13 +110,17 @@ impl fmt::Display for Unplaced {
         if self.reasons.is_empty() {
             return f.write_str(": no node has registered");
         }
-        for (index, (node, obstacle)) in self.reasons.iter().take(MAX_LISTED_NODES).enumerate() {
+        // Broken links come first, so that the other nodes of a large cluster do not hide them.
+        let mut reasons = Vec::from_iter(&self.reasons);
+        reasons.sort_by_key(|(_, obstacle)| obstacle.link_fix().is_none());
+        for (index, (node, obstacle)) in reasons.iter().take(MAX_LISTED_NODES).enumerate() {
             write!(f, "{} {node} {obstacle}", if index == 0 { ":" } else { ";" })?;
         }
-        match self.reasons.len().saturating_sub(MAX_LISTED_NODES) {
-            0 => Ok(()),
-            more => write!(f, "; and {more} more"),
+        if self.reasons.len() > MAX_LISTED_NODES {
+            write!(f, "; and {} more", self.reasons.len() - MAX_LISTED_NODES)?;
         }
+        let fix = reasons.first().and_then(|(_, obstacle)| obstacle.link_fix());
+        fix.map_or(Ok(()), |fix| write!(f, "; {fix}"))
     }
 }
 

@@ -1,11 +1,20 @@
 //! Nodes that send heartbeats, but that gateways or other agents cannot reach.
 
-use mosec_types::PipelineSpec;
+use std::collections::BTreeSet;
+
 use mosec_types::topology::{Activity, Phase};
+use mosec_types::{PipelineSpec, StageIndex};
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 
 use super::network::{ANY, FAR_GATEWAY, GATEWAY};
 use super::simulation::{Simulation, on_demand};
-use crate::fixtures::{deploy, gpu_stage, node_with_gpus, pipeline, register};
+use crate::fixtures::{
+    deploy, gpu_stage, model, node_id, node_with_gpus, pipeline, register, rollout, stage,
+};
+use crate::planner::failures::StartFailures;
+use crate::reconcile::placement::plan_rollout;
 
 fn chain(stages: usize) -> PipelineSpec {
     pipeline(
@@ -180,5 +189,107 @@ fn a_stage_that_shrinks_keeps_the_replica_that_all_gateways_reach() {
         sim.scale("p", replicas);
         keep_serving(&mut sim, 15);
         assert_eq!(nodes(&sim), expected);
+    }
+}
+
+#[test]
+fn stages_that_cannot_be_linked_fail_with_the_cause_and_move_nothing_else() {
+    for (rule, is_call, cause, fix) in [
+        (
+            ("b", "a"),
+            false,
+            "a is unreachable from node b",
+            "`node_selector`",
+        ),
+        (
+            ("b", "a"),
+            true,
+            "a is unreachable from node b",
+            "`node_selector`",
+        ),
+        (
+            (GATEWAY, "b"),
+            false,
+            "b is unreachable from all gateways",
+            "`--advertise`",
+        ),
+    ] {
+        let mut sim = cluster(&chain(1), &[1, 1], rule);
+        let mut spec = pipeline("q", vec![stage("s", 1), stage("t", 1)]);
+        for (stage, node) in spec.stages.iter_mut().zip(["b", "a"]) {
+            stage.node_selector.insert("node".into(), node.into());
+        }
+        if is_call {
+            spec.routes[0].stages.pop();
+            spec.stages[0].calls.insert("t".into(), StageIndex(1));
+            spec.stages[0].max_concurrency = Some(1);
+        }
+        sim.apply(deploy(&spec, 0));
+        let version = sim.model.version;
+        keep_serving(&mut sim, 130);
+        let phase = &sim.model.rollouts.values().next_back().unwrap().deployment.phase;
+        assert!(
+            matches!(phase, Phase::Failed { reason } if reason.contains(cause) && reason.contains(fix)),
+            "{phase:?}"
+        );
+        assert!(sim.model.version < version + 10, "{rule:?}");
+        assert_eq!((nodes(&sim), sim.outage("p")), ("a".into(), None));
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::with_cases(2000) })]
+
+    #[test]
+    fn placements_settle_whichever_links_break(
+        // The replicas of each stage, and a bit for each node that may run it.
+        stages in vec((1..3u32, 1..16u8), 2..4),
+        gpus in vec(1..4usize, 4),
+        // Senders 4 and 5 are all gateways and one of them.
+        broken in vec((0..6usize, 0..4usize), 1..9),
+        shape in 0..4,
+        is_serving in any::<bool>(),
+    ) {
+        let names = ["a", "b", "c", "d"];
+        let mut nodes = Vec::from_iter(names.iter().zip(gpus).map(|(name, gpus)| node_with_gpus(name, gpus)));
+        let mut specs = Vec::new();
+        for (name, (replicas, allowed)) in ["s", "t", "u"].into_iter().zip(stages) {
+            let mut spec = gpu_stage(name, replicas);
+            spec.node_selector.insert(name.into(), "1".into());
+            specs.push(spec);
+            for (bit, node) in nodes.iter_mut().enumerate() {
+                node.labels.insert(name.into(), ((allowed >> bit) & 1).to_string());
+            }
+        }
+        let mut spec = pipeline("p", specs);
+        if shape & 1 == 1 {
+            spec.routes[0].stages.reverse();
+        }
+        if shape & 2 == 2 {
+            let callee = spec.routes[0].stages.pop().unwrap();
+            let caller = usize::from(spec.routes[0].stages[0].0);
+            spec.stages[caller].calls.insert("callee".into(), callee);
+        }
+        let phase = if is_serving { Phase::Serving } else { Phase::Starting };
+        let (model, mut rollout) = (model(1, nodes, Vec::new()), rollout(1, &spec, phase, Vec::new()));
+        let (mut failures, ready) = (StartFailures::default(), BTreeSet::new());
+        rollout.deployment.placements = plan_rollout(&model, &failures, &rollout, &ready).placements;
+        for (from, to) in broken.into_iter().filter(|(from, to)| from != to) {
+            let (links, to) = (&mut failures.partitions, node_id(names[to]));
+            match from {
+                4 => links.from_gateways.extend([to]),
+                5 => links.of_each_gateway.push([to].into()),
+                _ => links.from_agents.entry(to).or_default().extend([node_id(names[from])]),
+            }
+            let mut earlier = Vec::new();
+            loop {
+                let planned = plan_rollout(&model, &failures, &rollout, &ready).placements;
+                if planned == rollout.deployment.placements {
+                    break;
+                }
+                earlier.push(std::mem::replace(&mut rollout.deployment.placements, planned));
+                prop_assert!(!earlier.contains(&rollout.deployment.placements), "{:?}", earlier);
+            }
+        }
     }
 }

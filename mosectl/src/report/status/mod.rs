@@ -189,7 +189,7 @@ pub(crate) struct RevisionReport {
     /// Time limit of each step, unless the user sets one.
     #[serde(skip)]
     pub(crate) step_timeout: Duration,
-    /// Nodes of its replicas that are unreachable for other processes.
+    /// Nodes of its replicas that are unreachable for a process that sends its requests to them.
     pub(crate) unreachable: Vec<UnreachableReport>,
     pub(crate) traffic: TrafficReport,
     /// Only for a serving revision: the part of `traffic` since its successor has started.
@@ -514,6 +514,23 @@ impl UnreachableReport {
         }
     }
 
+    /// Returns whether requests of a revision would use this link.
+    fn affects(&self, deployment: &Deployment) -> bool {
+        let Deployment { spec, placements, .. } = deployment;
+        let runs = |stage, node: &str| {
+            placements
+                .iter()
+                .any(|at| at.stage == stage && at.node.as_str() == node)
+        };
+        let mut first_stages = spec.routes.iter().filter_map(|route| route.first());
+        match self.from.strip_prefix("agent/") {
+            Some(agent) => spec
+                .edges()
+                .any(|(from, to)| runs(from, agent) && runs(to, &self.node)),
+            None => first_stages.any(|stage| runs(stage, &self.node)),
+        }
+    }
+
     pub(crate) fn to_line(&self) -> String {
         let Self {
             node,
@@ -658,16 +675,11 @@ fn revision_report(
         errors: counts.errors,
         slow: counts.slow,
     };
-    let has_replicas = |node: &&ReportedNode| {
-        let name = &node.report.name;
-        replicas.iter().any(|replica| replica.node == *name)
-    };
-    let used_nodes = nodes.iter().filter(has_replicas);
-    let unreachable = used_nodes.flat_map(|node| node.report.unreachable.iter().cloned());
+    let unreachable = nodes.iter().flat_map(|node| &node.report.unreachable);
     let (paths, mut seen) = (spec.routes.iter().map(|route| &route.path), BTreeSet::new());
     let may_stop = spec.idle_timeout.is_some() && deployment.phase == Phase::Serving;
     RevisionReport {
-        unreachable: unreachable.collect(),
+        unreachable: unreachable.filter(|it| it.affects(deployment)).cloned().collect(),
         templates: templates::reports(deployment, nodes),
         name: spec.name.to_string(),
         revision: deployment.revision.0,

@@ -305,6 +305,23 @@ fn only_nodes_with_links_over_tcp_get_a_line() {
 }
 
 #[test]
+fn a_broken_link_affects_only_revisions_that_use_it() {
+    let placements = vec![placement(0, 1, "a"), placement(1, 1, "b")];
+    let deployment = Deployment::new(Revision(1), spec("p").into(), Phase::Serving, placements);
+    for (from, to, expected) in [
+        ("gateway/x", "a", true),
+        ("gateway/x", "b", false),
+        ("agent/a", "b", true),
+        ("agent/b", "a", false),
+        ("agent/c", "b", false),
+    ] {
+        let mut report = UnreachableReport::new(to, Default::default());
+        report.from = from.into();
+        assert_eq!(report.affects(&deployment), expected, "{from} to {to}");
+    }
+}
+
+#[test]
 fn an_unreachable_node_is_listed_with_source_and_cause() {
     let mut response = response();
     let from = |gateway: &str| proto::UnreachableFrom {
