@@ -61,7 +61,7 @@ impl Obstacle {
     fn link_fix(&self) -> Option<&'static str> {
         match self {
             Self::Unreachable | Self::PartlyUnreachable => {
-                Some("open the node's port to the gateways, or correct its `--advertise`")
+                Some("open the node's port to the gateways, or correct `mosec-node-agent --advertise`")
             }
             Self::NoLinkFrom(_) | Self::NoLinkTo(_) => {
                 Some("let these nodes connect, or put both stages on one node with `node_selector`")

@@ -211,7 +211,7 @@ fn stages_that_cannot_be_linked_fail_with_the_cause_and_move_nothing_else() {
             (GATEWAY, "b"),
             false,
             "b is unreachable from all gateways",
-            "`--advertise`",
+            "`mosec-node-agent --advertise`",
         ),
     ] {
         let mut sim = cluster(&chain(1), &[1, 1], rule);
