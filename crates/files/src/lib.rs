@@ -5,5 +5,6 @@ pub mod durable;
 pub mod formats;
 pub mod json_lines;
 pub mod lock;
+pub mod temp;
 pub mod text;
 pub mod tree;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use mosec_control_plane::Keyring;
+use mosec_files::temp::LockedDir;
 use mosec_telemetry::traces::TraceOptions;
 use mosec_telemetry::{LogFormat, init_logging, stop_on_signal};
 use mosec_types::topology::NodeHealth;
@@ -95,9 +96,8 @@ pub(crate) fn run(args: Args) -> Result {
     let (data_dir, temp_dir) = match data_dir {
         Some(dir) => (dir, None),
         None => {
-            let dir = tempfile::Builder::new()
-                .prefix("mosec-up-")
-                .tempdir()
+            let user = rustix::process::geteuid().as_raw();
+            let dir = LockedDir::replace_abandoned(&std::env::temp_dir(), "mosec-up-", user)
                 .context("cannot create a temporary directory")?;
             (dir.path().to_owned(), Some(dir))
         }

@@ -78,6 +78,15 @@ fn a_temporary_cluster_serves_plans_and_removes_its_files() {
 }
 
 #[test]
+fn the_next_cluster_removes_the_files_of_a_killed_one() {
+    let user = User::new();
+    for (signal, left) in [(Signal::KILL, 1), (Signal::TERM, 0)] {
+        let (_, text) = user.start_cluster(&[]).stop(signal);
+        assert_eq!(entries(&user.path("tmp")).len(), left, "{text}");
+    }
+}
+
+#[test]
 fn a_failed_deployment_reports_its_cause_and_survives_a_restart() {
     let user = User::new();
     let up = user.start_cluster(&["--data-dir", "data"]);

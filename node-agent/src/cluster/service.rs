@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use mosec_dispatch::{DispatchMetrics, Links, Registry};
+use mosec_files::temp::LockedDir;
 use mosec_telemetry::{Admin, register_identity, register_process};
 use mosec_types::reach::MAX_UNREACHABLE;
 use mosec_types::{Capacity, Incarnation};
@@ -18,7 +19,6 @@ use mosec_wire::control::{
 use mosec_wire::link::BoxFuture;
 use mosec_wire::link::transport::{ListenerConfig, QuicConnector, QuicListener, ResetSecret, Settings};
 use mosec_wire::tls::{LiveIdentity, Role};
-use tempfile::TempDir;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -76,7 +76,7 @@ pub struct Service {
     /// The certificate to renew, and its directory.
     identity_to_renew: Option<(LiveIdentity, PathBuf)>,
     /// Deleted when the agent has stopped.
-    _temp_code_dir: Option<TempDir>,
+    _temp_code_dir: Option<LockedDir>,
     /// Locked until the agent has stopped.
     _data_dir: Option<DataDir>,
 }
@@ -146,7 +146,8 @@ impl Service {
         let (code_dir, temp_code_dir) = match options.code_dir.or(data_path) {
             Some(dir) => (dir, None),
             None => {
-                let dir = tempfile::Builder::new().prefix("mosec-agent-").tempdir();
+                let user = rustix::process::geteuid().as_raw();
+                let dir = LockedDir::replace_abandoned(&std::env::temp_dir(), "mosec-agent-", user);
                 let dir = dir.context("cannot create a temporary directory for code")?;
                 (dir.path().to_owned(), Some(dir))
             }

@@ -3,16 +3,15 @@
 //! The path of a socket has at most 107 bytes, and Ray adds 68 to `TMPDIR`. The names are therefore so short that the
 //! directory of an engine, such as `/tmp/mosec-Ab3dEf/0/_1`, is no longer than without isolation.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use mosec_files::temp::{LockedDir, remove_unlocked};
 use mosec_types::PipelineName;
 use parking_lot::Mutex;
-use tempfile::TempDir;
 
 /// Maximum length of the agent's `TMPDIR`. It leaves room for the sockets of Ray in a worker, and of vLLM in an engine.
 const MAX_PARENT_BYTES: usize = 20;
@@ -21,9 +20,7 @@ const PREFIX: &str = "mosec-";
 /// The temporary directories of an agent. Dropping this removes them.
 #[derive(Debug)]
 pub(super) struct TempDirs {
-    root: TempDir,
-    /// systemd-tmpfiles does not clean a locked directory.
-    _lock: File,
+    root: LockedDir,
     /// The position of a pipeline is the name of its directory, because paths of sockets must be short.
     pipelines: Mutex<Vec<PipelineName>>,
     processes: AtomicU64,
@@ -37,27 +34,15 @@ impl TempDirs {
         let id = mosec_bundle::id_of(data_dir.as_os_str().as_bytes()).to_string();
         // A file with this name marks the directories of this agent. Earlier releases began their names with it.
         let mark = format!("{PREFIX}{id:.8}-");
-        for entry in fs::read_dir(&parent)?.flatten() {
-            let starts_with = |prefix: &str| entry.file_name().as_bytes().starts_with(prefix.as_bytes());
-            let is_own = starts_with(PREFIX)
-                && (starts_with(&mark) || entry.path().join(&mark).exists())
-                && entry.file_type().is_ok_and(|kind| kind.is_dir());
-            // An agent in another container may have the same paths.
-            if is_own && File::open(entry.path()).is_ok_and(|dir| dir.try_lock().is_ok()) {
-                let _ = mosec_files::tree::remove(&entry.path());
-            }
-        }
-        let root = tempfile::Builder::new()
-            .prefix(PREFIX)
-            .permissions(Permissions::from_mode(0o700))
-            .tempdir_in(parent)?;
-        let lock = File::open(root.path())?;
-        // Some network file systems cannot lock directories.
-        let _ = lock.try_lock();
+        // The lock matters, because an agent in another container may have the same paths.
+        remove_unlocked(&parent, PREFIX, rustix::process::geteuid().as_raw(), |dir| {
+            let name = dir.file_name().unwrap_or_default();
+            name.as_bytes().starts_with(mark.as_bytes()) || dir.join(&mark).exists()
+        });
+        let root = LockedDir::create(&parent, PREFIX)?;
         File::create(root.path().join(mark))?;
         Ok(Self {
             root,
-            _lock: lock,
             pipelines: Mutex::default(),
             processes: AtomicU64::default(),
         })
