@@ -148,6 +148,7 @@ impl CondaFile {
                     "pip" => self
                         .pip
                         .extend(items(value).iter().map(text_of).collect::<Result<Vec<_>, _>>()?),
+                    // The nodes install the packages, so the system that runs `mosectl` must not decide.
                     "sel(linux)" | "sel(unix)" => self.add_dependencies(value, has_workers)?,
                     "sel(osx)" | "sel(win)" => {}
                     other => {
