@@ -127,6 +127,7 @@ impl InheritedEnv {
     fn command(&self, program: impl AsRef<OsStr>, additional: &[&str]) -> Command {
         let mut command = Command::new(program);
         if let Self::Listed(configured) = self {
+            // `PORTABLE_VARIABLE` is only for tests, so it is not in the list that the manual shows.
             let is_inherited = |name: &OsStr| {
                 name.to_str()
                     .is_some_and(|name| name == PORTABLE_VARIABLE || is_listed(name, additional, configured))

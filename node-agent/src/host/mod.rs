@@ -39,6 +39,7 @@ pub fn memory_bytes() -> usize {
 /// Like [`memory_bytes`], but reads the files below `root`.
 fn read_memory_bytes(root: &Path) -> usize {
     let read = |name: &Path| std::fs::read_to_string(root.join(name)).ok();
+    // Unlike `host::physical_bytes`, this file shows the limit of an LXC container, whose cgroup may be invisible.
     let of_machine = || {
         let text = read(Path::new("proc/meminfo"))?;
         let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
