@@ -1,5 +1,6 @@
 //! Routes that speak the Open Inference Protocol (ADR 92).
 
+use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -59,8 +60,21 @@ impl<'a> Target<'a> {
     }
 }
 
+/// Returns the path of the model that would answer requests for `path`.
+pub(super) fn model_path(path: &str) -> Option<&str> {
+    let target = Target::parse(path).filter(|it| matches!(it.version, "" | "1"))?;
+    path.get(..TENSOR_MODELS_PATH.len() + target.name.len())
+}
+
 impl PipelineSpec {
     pub(super) fn validate_protocols(&self, problems: &mut Problems) {
+        // The first route that would hide a call of each model.
+        let mut hiding = BTreeMap::new();
+        for path in self.routes.iter().map(|route| route.path.as_str()) {
+            if let Some(model) = model_path(path).filter(|&model| model != path) {
+                hiding.entry(model).or_insert(path);
+            }
+        }
         for (index, route) in self
             .routes
             .iter()
@@ -81,8 +95,7 @@ impl PipelineSpec {
                 "needs the path /v2/models/NAME, with letters, digits, '-', '_' and '.' in the name, found {path:?}"
             );
             check(is_name && !matches!(name, "" | "." | ".."), "path", &problem);
-            let mut paths = self.routes.iter().map(|other| &other.path);
-            if let Some(other) = paths.find(|&other| other != path && route.has_call(other)) {
+            if let Some(other) = hiding.get(path.as_str()) {
                 let problem = format!("needs {other:?}, which another route uses: change one of the paths");
                 check(false, "path", &problem);
             }
@@ -185,6 +198,7 @@ mod tests {
         for (end, hides) in [
             ("/infer", true),
             ("/config", true),
+            ("/versions/", true),
             ("/versions/1", true),
             ("/versions/1/ready", true),
             ("/versions/2/infer", false),
@@ -200,7 +214,9 @@ mod tests {
                 "{end}"
             );
             spec.routes.push(own);
-            assert_eq!(spec.validate().is_err(), hides, "{end}");
+            let problem = format!("needs {:?}", spec.routes[1].path);
+            let is_named = spec.validate().err().map(|it| it.to_string().contains(&problem));
+            assert_eq!(is_named, hides.then_some(true), "{end}");
             spec.routes[0].protocol = None;
             assert_eq!(spec.validate(), Ok(()), "{end}");
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::protocol::{Protocol, TENSOR_MODELS_PATH, Target};
+use super::protocol::{Protocol, model_path};
 use super::{Problems, optional_millis};
 use crate::id::StageIndex;
 
@@ -80,8 +80,7 @@ pub struct JobSpec {
 impl RouteSpec {
     /// Returns whether the protocol of this route answers requests for `path`.
     pub(super) fn has_call(&self, path: &str) -> bool {
-        let name = self.protocol.and(self.path.strip_prefix(TENSOR_MODELS_PATH));
-        Target::parse(path).is_some_and(|it| Some(it.name) == name && matches!(it.version, "" | "1"))
+        self.protocol.is_some() && model_path(path) == Some(self.path.as_str())
     }
 
     pub(super) fn validate(&self, at: &str, stages: usize, problems: &mut Problems) {
