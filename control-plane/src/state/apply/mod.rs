@@ -1,6 +1,7 @@
 //! Applies commands to the state.
 
 pub(super) mod adopt;
+mod cluster;
 mod history;
 pub(super) mod identities;
 mod nodes;
@@ -8,8 +9,6 @@ pub(super) mod revisions;
 mod rollouts;
 mod scaling;
 pub(super) mod secrets;
-
-use std::sync::Arc;
 
 use mosec_types::Revision;
 use mosec_types::topology::{Deployment, Node, NodeHealth};
@@ -105,16 +104,7 @@ fn conclude(model: &mut Model, version: u64, effect: Result<Effect, Refusal>) ->
 
 /// Passes each command to the module of its subject.
 fn execute(model: &mut Model, version: u64, command: Command) -> Result<Effect, Refusal> {
-    let start = |origin, healthy_deadline_ms, is_limited| Start {
-        revision: Revision(version),
-        origin,
-        healthy_deadline_ms,
-        is_limited,
-        rollback_of: None,
-        skip_canary: false,
-        keeps_scale: false,
-        in_place: false,
-    };
+    let start = |origin, deadline_ms, is_limited| Start::new(version, origin, deadline_ms, is_limited);
     match command {
         Command::RegisterNode {
             id,
@@ -156,14 +146,8 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Result<Effect, 
             skip_canary,
             is_limited,
         } => {
-            let target = revisions::rollback_target(model, &pipeline, to)?;
-            let start = Start {
-                rollback_of: Some(target.revision),
-                skip_canary,
-                keeps_scale: true,
-                ..start(origin, healthy_deadline_ms, is_limited)
-            };
-            revisions::deploy(model, target.spec, start)
+            let start = start(origin, healthy_deadline_ms, is_limited);
+            revisions::roll_back(model, &pipeline, to, Start { skip_canary, ..start })
         }
         Command::Restart {
             pipeline,
@@ -172,13 +156,8 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Result<Effect, 
             is_limited,
             in_place,
         } => {
-            let spec = revisions::restart_target(model, &pipeline)?;
-            let start = Start {
-                keeps_scale: true,
-                in_place,
-                ..start(origin, healthy_deadline_ms, is_limited)
-            };
-            revisions::deploy(model, spec, start)
+            let start = start(origin, healthy_deadline_ms, is_limited);
+            revisions::restart(model, &pipeline, Start { in_place, ..start })
         }
         Command::SetPlacement {
             revision,
@@ -220,14 +199,7 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Result<Effect, 
             has_stopped,
         } => Ok(nodes::leave(model, &node, incarnation, has_stopped)),
         Command::Delete { pipeline, .. } => revisions::delete(model, &pipeline),
-        Command::CreateToken { token, origin } => {
-            // Members of earlier releases keep these tokens, and all members must have the same state.
-            if model.format >= super::format::THIRD {
-                model.tokens.forget_revoked(origin.at_unix_ms);
-            }
-            let created = model.tokens.create(*token, origin);
-            created.map(|()| Effect::ChangedOutsideTopology)
-        }
+        Command::CreateToken { token, origin } => identities::create_token(model, *token, origin),
         Command::UseToken { usage, origin } => identities::join(model, *usage, origin.at_unix_ms),
         Command::RecordCertificate {
             certificate,
@@ -248,8 +220,7 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Result<Effect, 
             authorities, step, ..
         } => Ok(identities::set_authorities(model, authorities, step)),
         Command::ReserveName { peer, until_unix_ms } => {
-            model.tokens.reserve_name(&peer, until_unix_ms);
-            Ok(Effect::ChangedOutsideTopology)
+            Ok(identities::reserve_name(model, &peer, until_unix_ms))
         }
         Command::RevokeToken { id, origin } => model
             .tokens
@@ -260,32 +231,11 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Result<Effect, 
         Command::SetSecret { change, origin } => secrets::set(model, version, *change, origin),
         Command::DeleteSecret { name, limit, .. } => secrets::delete(model, &name, limit.as_ref()),
         Command::RekeySecrets { values, .. } => Ok(secrets::rekey(model, values)),
-        Command::CountGateways { count } if count == model.keys.gateways => Ok(Effect::AlreadyDone),
-        Command::CountGateways { count } => {
-            model.keys.gateways = count;
-            Ok(Effect::Changed)
-        }
-        Command::RecordGateways { builds } => {
-            let gateways = Arc::make_mut(&mut model.gateways);
-            for (name, build) in builds {
-                match build {
-                    Some(build) => gateways.insert(name, build),
-                    None => gateways.remove(&name),
-                };
-            }
-            Ok(Effect::ChangedOutsideTopology)
-        }
+        Command::CountGateways { count } => Ok(cluster::count_gateways(model, count)),
+        Command::RecordGateways { builds } => Ok(cluster::record_gateways(model, builds)),
         Command::AddMember { .. } | Command::ChangeJobs { .. } => Ok(Effect::ChangedOutsideTopology),
-        Command::RemoveMember { member, .. } => {
-            model.retired_members.insert(member);
-            identities::retire_member(model, member);
-            Ok(Effect::ChangedOutsideTopology)
-        }
-        Command::RaiseFormat { to } if to > model.format => {
-            model.format = to;
-            Ok(Effect::ChangedOutsideTopology)
-        }
-        Command::RaiseFormat { .. } => Ok(Effect::ConditionFailed),
+        Command::RemoveMember { member, .. } => Ok(cluster::remove_member(model, member)),
+        Command::RaiseFormat { to } => Ok(cluster::raise_format(model, to)),
         Command::BeginHistory { id } => adopt::begin_history(model, id),
         Command::Adopt {
             revision,

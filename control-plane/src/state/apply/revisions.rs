@@ -80,6 +80,38 @@ pub(super) struct Start {
     pub(super) in_place: bool,
 }
 
+impl Start {
+    pub(super) fn new(version: u64, origin: Origin, healthy_deadline_ms: u64, is_limited: bool) -> Self {
+        Self {
+            revision: Revision(version),
+            origin,
+            healthy_deadline_ms,
+            is_limited,
+            rollback_of: None,
+            skip_canary: false,
+            keeps_scale: false,
+            in_place: false,
+        }
+    }
+}
+
+pub(super) fn roll_back(
+    model: &mut Model,
+    pipeline: &PipelineName,
+    to: Option<Revision>,
+    mut start: Start,
+) -> Result<Effect, Refusal> {
+    let target = rollback_target(model, pipeline, to)?;
+    (start.rollback_of, start.keeps_scale) = (Some(target.revision), true);
+    deploy(model, target.spec, start)
+}
+
+pub(super) fn restart(model: &mut Model, name: &PipelineName, mut start: Start) -> Result<Effect, Refusal> {
+    let spec = restart_target(model, name)?;
+    start.keeps_scale = true;
+    deploy(model, spec, start)
+}
+
 pub(super) fn deploy(model: &mut Model, spec: Arc<PipelineSpec>, start: Start) -> Result<Effect, Refusal> {
     let Start {
         revision,

@@ -10,8 +10,22 @@ use crate::state::limits::MAX_REVOCATIONS;
 use crate::state::model::Model;
 use crate::state::model::audit::Origin;
 use crate::state::model::identities::CertificateRecord;
-use crate::state::model::tokens::{self, TokenUse};
-use crate::state::reply::{Refusal, Reply};
+use crate::state::model::tokens::{self, NewToken, TokenUse};
+use crate::state::reply::{Peer, Refusal, Reply};
+
+pub(super) fn create_token(model: &mut Model, token: NewToken, origin: Origin) -> Result<Effect, Refusal> {
+    // Members of earlier releases keep these tokens, and all members must have the same state.
+    if model.format >= THIRD {
+        model.tokens.forget_revoked(origin.at_unix_ms);
+    }
+    model.tokens.create(token, origin)?;
+    Ok(Effect::ChangedOutsideTopology)
+}
+
+pub(super) fn reserve_name(model: &mut Model, peer: &Peer, until_unix_ms: u64) -> Effect {
+    model.tokens.reserve_name(peer, until_unix_ms);
+    Effect::ChangedOutsideTopology
+}
 
 /// Uses a token, and records the certificate that its user gets.
 pub(super) fn join(model: &mut Model, usage: TokenUse, now_unix_ms: u64) -> Result<Effect, Refusal> {
