@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use tempfile::{NamedTempFile, TempDir};
 
-/// A private directory that is locked while it is in use. Dropping this removes it.
+/// A directory that is locked while it is in use. Dropping this removes it.
 #[derive(Debug)]
 pub struct LockedDir {
     /// Also locked, because other hosts do not see the lock of a directory on NFS. There, it must be closed first.
@@ -25,7 +25,8 @@ impl LockedDir {
         remove_unlocked(parent, prefix, user, |dir| {
             mark_of(dir).is_file() && is_free(mark_of(dir)) && is_free(dir.join("lock"))
         });
-        let mut new = Self::create(parent, prefix)?;
+        // The umask decides, because an engine may read its code as another user.
+        let mut new = Self::create(parent, prefix, 0o777)?;
         let mark = NamedTempFile::new_in(new.path())?;
         if mark.as_file().try_lock().is_ok() {
             new.mark = Some(mark.persist(mark_of(new.path()))?);
@@ -34,10 +35,10 @@ impl LockedDir {
     }
 
     /// Creates a directory without a mark, for callers of [`remove_unlocked`].
-    pub fn create(parent: &Path, prefix: &str) -> io::Result<Self> {
+    pub fn create(parent: &Path, prefix: &str, mode: u32) -> io::Result<Self> {
         let dir = tempfile::Builder::new()
             .prefix(prefix)
-            .permissions(Permissions::from_mode(0o700))
+            .permissions(Permissions::from_mode(mode))
             .tempdir_in(parent)?;
         let (mark, lock) = (None, File::open(dir.path())?);
         // Some network file systems cannot lock directories.

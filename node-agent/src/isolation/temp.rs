@@ -39,7 +39,7 @@ impl TempDirs {
             let name = dir.file_name().unwrap_or_default();
             name.as_bytes().starts_with(mark.as_bytes()) || dir.join(&mark).exists()
         });
-        let root = LockedDir::create(&parent, PREFIX)?;
+        let root = LockedDir::create(&parent, PREFIX, 0o700)?;
         File::create(root.path().join(mark))?;
         Ok(Self {
             root,
