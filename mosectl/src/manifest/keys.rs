@@ -73,8 +73,8 @@ pub(super) fn pipeline() -> Vec<Key> {
             .above_zero()
             .with("default", "10MiB")
             .help(
-                "Maximum size of a request body. It limits requests to an engine only for jobs, or if the \
-                 route has `models`.",
+                "Maximum size of a request body. It limits requests to an engine only for jobs, if the \
+                 route has `models`, or if the gateway reads IDs of sessions or responses from the body.",
             ),
         Key::time("drain_timeout").with("default", "10m").help(
             "Time for which streams, jobs and requests of an engine continue when their replica stops. With \
