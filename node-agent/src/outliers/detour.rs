@@ -38,6 +38,14 @@ impl Detour {
         self.suspected_until > Some(now)
     }
 
+    /// Returns whether the replica has recently left a repeat to the others, or failed several.
+    pub(super) fn needs_others(&self, now: Instant) -> bool {
+        self.is_suspected(now)
+            || self
+                .closed_until
+                .is_some_and(|until| now < until + SUSPICION_TIME)
+    }
+
     pub(super) fn is_avoided(&self) -> bool {
         self.avoided_at.is_some()
     }

@@ -102,6 +102,8 @@ pub(crate) struct Outliers {
     /// The time of that report, and whether it offered to take over. `None` once the next one is requested.
     reported: Option<(Instant, bool)>,
     last_success: Option<Instant>,
+    /// The replica of that success, if it is on this node.
+    last_working: Option<ReplicaId>,
     /// The recent share of batches with bad inputs. Failures on this node count once their replica has succeeded again.
     usual: f64,
     /// Successes per second on this node, and the start and the count of the next measurement.
@@ -198,7 +200,7 @@ impl Outliers {
         (record.doubt, record.detour) = (None, Detour::default());
         self.tally += results;
         self.unreported += results;
-        self.last_success = Some(now);
+        (self.last_success, self.last_working) = (Some(now), Some(replica));
         self.measurement.get_or_insert((now, 0)).1 += 1;
         record.tried_at = self.tally;
         // With affinity, the replicas have different work.
@@ -280,8 +282,11 @@ impl Outliers {
                 .values()
                 .any(|it| it.is_trusted() && !it.detour.is_suspected(now));
         let awaits_restart = self.is_restarting() || self.peers.is_some_and(|(_, it)| it.is_restarting);
+        // Bad jobs can bring all replicas into doubt, and each would then wait for the others.
+        let is_best = self.last_working == Some(replica) && !has_better && !awaits_restart;
         self.replicas
             .get_mut(&replica)
+            .filter(|_| !is_best)
             .is_some_and(|it| it.detour.begin(has_better, awaits_restart, now))
     }
 
@@ -387,6 +392,7 @@ impl Outliers {
     fn can_take_over(&self, now: Instant) -> bool {
         // Upstreams with little load prefer one node, so a replica on another may wait for its trial forever.
         let can_take_over = |record: &Record| match &record.doubt {
+            Some(_) if record.detour.needs_others(now) => false,
             Some(doubt) => doubt.is_stale(now) && doubt.is_trial_due(self.tally.since(record.tried_at), now),
             None => !record.is_spare && !record.detour.is_suspected(now),
         };
@@ -427,7 +433,7 @@ impl Outliers {
     pub(crate) fn set_peers(&mut self, peers: Peers, now: Instant) {
         self.tally += peers.tally;
         if peers.tally.successes > 0 {
-            self.last_success = Some(now);
+            (self.last_success, self.last_working) = (Some(now), None);
             self.learn_inputs(peers.tally);
         }
         self.peers = Some((now, peers));

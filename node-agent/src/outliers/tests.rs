@@ -394,3 +394,36 @@ fn repeats_wait_long_only_for_a_node_that_reports_a_restart() {
         there.remove(ReplicaId(0));
     }
 }
+
+#[test]
+fn repeats_return_to_the_last_working_replica_if_all_are_in_doubt() {
+    let (mut working, mut broken, start) = (Outliers::default(), Outliers::default(), Instant::now());
+    let run = |node: &mut Outliers, verdicts: &[Verdict], now| {
+        node.review(&PAIR[..1], now);
+        for &verdict in verdicts {
+            let attempt = Attempt {
+                verdict,
+                access: Access::Full,
+                time: Duration::ZERO,
+                affinity: None,
+            };
+            node.record(ReplicaId(0), attempt, now);
+        }
+        node.review(&PAIR[..1], now);
+    };
+    run(&mut broken, &[FAILURE; 3], start);
+    run(&mut working, &[Verdict::Success], start);
+    broken.set_peers(working.report(start), start);
+    run(&mut broken, &[], start);
+
+    // The broken replica still waits for a trial, so it offers to take over when bad jobs fail on the other.
+    let now = start + SECOND * 6;
+    working.set_peers(broken.report(now), now);
+    run(&mut working, &[FAILURE; 3], now);
+    broken.set_peers(working.report(now), now);
+    assert!(working.divert_repeat(ReplicaId(0), now) && broken.divert_repeat(ReplicaId(0), now));
+
+    let now = now + SECOND;
+    working.set_peers(broken.report(now), now);
+    assert!(!working.divert_repeat(ReplicaId(0), now) && broken.divert_repeat(ReplicaId(0), now));
+}

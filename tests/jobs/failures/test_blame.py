@@ -31,12 +31,17 @@ class Bulk:
     def runs(self, number: int) -> Path:
         return self.box.directory / f"runs-{number}"
 
+    def expected_status(self, number: int) -> int:
+        """A job has the error of its last run. After several failures, it may try a broken replica that was idle."""
+        runs = self.runs(number)
+        return 500 if runs.exists() and runs.read_text().endswith("b") else STATUSES[self.bad[number]]
+
     def assert_only_bad_lines_fail(self) -> list[Any]:
         self.command.result(5 if self.bad else 0)
         lines = [json.loads(line) for line in (self.box.directory / "out").read_text().splitlines()]
         assert len(lines) == self.count
         failed = {n: line["status"] for n, line in enumerate(lines) if "error" in line}
-        assert failed == {n: STATUSES[kind] for n, kind in self.bad.items()}
+        assert failed == {n: self.expected_status(n) for n in self.bad}
         return lines
 
 

@@ -69,21 +69,20 @@ impl BatchPlace {
 impl Worker {
     /// Counts the end of the process as one failure, if it was running requests.
     pub(crate) fn record_crash(&self) {
-        let place = {
+        let (place, verdict) = {
             let state = self.state.lock();
             let running = state
                 .batches
                 .iter()
                 .filter(|it| self.has_connections() || it.turns.is_running());
-            running.map(|it| &it.place).min_by_key(|it| it.access).cloned()
+            let crash = Verdict::Failure(Fault::Crash);
+            let requests = running.clone().flat_map(|it| &it.requests).flatten();
+            let verdict = requests.map(|it| mark_repeat(&it.request, crash)).max();
+            let place = running.map(|it| &it.place).min_by_key(|it| it.access);
+            (place.cloned(), verdict.unwrap_or(crash))
         };
         if let Some(place) = place {
-            place.record(
-                Verdict::Failure(Fault::Crash),
-                Duration::ZERO,
-                None,
-                Instant::now(),
-            );
+            place.record(verdict, Duration::ZERO, None, Instant::now());
         }
     }
 }

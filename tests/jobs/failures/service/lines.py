@@ -15,15 +15,16 @@ from mosec import CallError, Done, Handle, Response, StepWorker, ValidationError
 
 
 def work(line: dict[str, Any]) -> Any:
+    # A typo spares the first line, as if the update came in the middle of the file.
+    names = ("BROKEN", "TYPO") if line.get("n") else ("BROKEN",)
+    faults = [file for name in names if name in os.environ and (file := Path(os.environ[name])).exists()]
     if "runs" in line:
         with Path(line["runs"]).open("a") as runs:
-            runs.write("x")
-    # A typo spares the first line, as if the update came in the middle of the file.
-    for name in ("BROKEN", "TYPO") if line.get("n") else ("BROKEN",):
-        if name in os.environ and (file := Path(os.environ[name])).exists():
-            with file.with_suffix(".hits").open("a") as hits:
-                hits.write("x")
-            raise OSError("No space left on device")
+            runs.write("b" if faults else "x")
+    if faults:
+        with faults[0].with_suffix(".hits").open("a") as hits:
+            hits.write("x")
+        raise OSError("No space left on device")
     match line.get("bad"):
         case "invalid":
             raise ValidationError("as requested")
