@@ -6,7 +6,7 @@ part.jobs := test-jobs
 part.cluster := test-cluster test-timing test-links
 
 part.hosts := test-hosts test-observability
-part.portable := test-portable
+part.portable := test-portable check-macos
 part.builds := test-install test-loom test-releases
 part.examples := test-examples test-web test-recipes
 part.models := test-models test-tensors

@@ -31,7 +31,7 @@ check-rust: ## run rustfmt and Clippy
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 
-check-macos: target/macos-env/.installed target/release-venv/.installed ## compile and link for macOS (needs micromamba, so `make check` omits it)
+check-macos: target/macos-env/.installed target/release-venv/.installed ## compile for macOS, and link with FULL=1 (needs micromamba, so `make check` omits it)
 	target/release-venv/bin/$(PYTEST) tests/macos
 
 check-rustdoc: ## check the documentation of the crates

@@ -65,22 +65,26 @@ def test_the_workspace_and_its_tests_compile_without_warnings() -> None:
     assert "warning" not in output, output
 
 
+@pytest.mark.long
 def test_the_wheel_has_an_extension_for_apple_silicon(extension: Path) -> None:
     assert "Mach-O arm64" in run("llvm-readobj", "--file-header", extension)
     assert "PyInit__native" in symbols(extension, "--defined-only", "--extern-only")
 
 
+@pytest.mark.long
 def test_the_extension_loads_only_libraries_of_the_system(extension: Path) -> None:
     used = re.findall(r"^\t(\S+)", run("llvm-objdump", "--macho", "--dylibs-used", extension), re.MULTILINE)
     others = [path for path in used if "_native" not in path]
     assert others and all(path.startswith(("/usr/lib/", "/System/Library/Frameworks/")) for path in others), used
 
 
+@pytest.mark.long
 def test_the_extension_is_not_stripped(extension: Path) -> None:
     """The setting in .cargo/config.toml must override that of maturin."""
     assert "sqlite3_open_v2" in symbols(extension, "--defined-only")
 
 
+@pytest.mark.long
 def test_each_undefined_symbol_is_listed_or_part_of_python(extension: Path) -> None:
     """The linker accepts any name in an extension, so a missing function would fail only on a Mac."""
     undefined = symbols(extension, "--undefined-only")
