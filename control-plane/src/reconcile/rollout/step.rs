@@ -42,6 +42,8 @@ pub enum WaitReason {
     },
     /// A user must promote the canary of this pipeline.
     Promotion(PipelineName),
+    /// Replaces `Promotion` while the requests so far exceed a threshold.
+    Thresholds { wanted: u32, excess: String },
     /// The canary needs more requests before it can be promoted automatically.
     Requests { found: u64, wanted: u32 },
 }
@@ -64,6 +66,9 @@ impl fmt::Display for WaitReason {
                 write!(f, "min_healthy_time: {}s of {required:?}", healthy_for.as_secs())
             }
             Self::Promotion(pipeline) => write!(f, "promotion: mosectl rollout promote {pipeline}"),
+            Self::Thresholds { wanted, excess } => {
+                write!(f, "{wanted} requests before its thresholds apply: {excess}")
+            }
             Self::Requests { found, wanted } => {
                 write!(f, "requests before automatic promotion: {found} of {wanted}")
             }
@@ -319,7 +324,7 @@ impl Update<'_> {
             .filter(|_| is_canary && !self.rollout.promoted);
         // Report this before the minimum time, because the rollout never continues without the user.
         if canary.is_some_and(|canary| !canary.auto_promote) {
-            return Some(WaitReason::Promotion(self.spec().name.clone()));
+            return Some(self.manual_canary_reason());
         }
         let since = match canary {
             Some(_) => since.max(self.progress.phase_start()),
@@ -337,6 +342,19 @@ impl Update<'_> {
         let wanted = spec.thresholds.min_requests;
         (self.check_thresholds() == ThresholdResult::TooFewRequests)
             .then_some(WaitReason::Requests { found, wanted })
+    }
+
+    /// Suggests no promotion of a canary that only `min_requests` keeps from being reverted.
+    fn manual_canary_reason(&self) -> WaitReason {
+        let mut thresholds = self.spec().rollout.thresholds.clone();
+        let wanted = std::mem::replace(&mut thresholds.min_requests, 1);
+        let counts = self.traffic.counts(self.deployment().revision);
+        match counts.check_thresholds(&thresholds) {
+            ThresholdResult::Exceeded(excess) => WaitReason::Thresholds { wanted, excess },
+            ThresholdResult::WithinLimits | ThresholdResult::TooFewRequests => {
+                WaitReason::Promotion(self.spec().name.clone())
+            }
+        }
     }
 
     fn stage_index(&self, name: &str) -> Option<usize> {

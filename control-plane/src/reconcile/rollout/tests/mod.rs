@@ -617,6 +617,16 @@ fn canary_waits_for_promotion() {
         wait_text(&cluster).unwrap(),
         "promotion: mosectl rollout promote p"
     );
+    report_requests(&mut cluster, 2, 0);
+    assert_eq!(
+        wait_text(&cluster).unwrap(),
+        "promotion: mosectl rollout promote p"
+    );
+    report_requests(&mut cluster, 47, 45);
+    assert_eq!(
+        wait_text(&cluster).unwrap(),
+        "50 requests before its thresholds apply: 45 of 47 requests failed (95.74%), but max_error_rate is 1%"
+    );
     cluster.apply(promote());
     assert_eq!(cluster.settle(), ["2 serving 50% 1 | 5 rolling 50% 2"]);
     assert_eq!(wait_text(&cluster).unwrap(), "min_healthy_time: 0s of 10s");
