@@ -61,6 +61,10 @@ impl PipelineSpec {
             if route.timeout.is_some() || last.engine.is_some() || limit <= self.timeout {
                 return None;
             }
+            // The timeout of such a route limits only the handshake.
+            if last.is_websocket_worker() {
+                return None;
+            }
             let reason = match self.with_callees(&[index]).intersection(&job_stages).next() {
                 Some(&shared) => format!("jobs use stage {:?}", self.stage(shared)?.name),
                 None if last.calls.is_empty() => return None,
@@ -101,6 +105,9 @@ mod tests {
         assert!(
             notes.len() == 1 && notes[0].contains("3600s") && notes[0].contains("jobs use stage \"B_2\"")
         );
+        let mut with_websocket = spec.clone();
+        with_websocket.stages[0].mime = StageSpec::WEBSOCKET_MIME.into();
+        assert_eq!(with_websocket.describe_raised_timeouts().count(), 0);
         spec.routes[0].timeout = Some(HOUR / 60);
         assert_eq!(spec.timeout_of(&spec.routes[0]), HOUR / 60);
         assert_eq!(spec.timeout_of(&spec.routes[1]), spec.timeout);
