@@ -202,7 +202,7 @@ fn fix(code: ErrorCode) -> &'static str {
             "increase the stage's timeout, reduce max_batch_size, or make forward faster"
         }
         ErrorCode::DeadlineExceeded | ErrorCode::QueueFull => {
-            "add replicas (`mosectl scale`) or send fewer requests; the header mosec-trace shows where time is spent"
+            "add replicas (`mosectl scale`) or send fewer requests; the header mosec-trace times successful requests"
         }
         ErrorCode::NoReplica => "see in `mosectl status` why replicas are not ready",
         ErrorCode::Draining => "retry at another gateway",
@@ -249,6 +249,9 @@ mod tests {
             );
         }
         assert!(render_list().contains("no_replica") && render_list().contains("503"));
+        assert!(
+            explain(entry(ErrorCode::DeadlineExceeded)).contains("mosec-trace times successful requests")
+        );
     }
 
     fn find_names(query: &str) -> Vec<&'static str> {
