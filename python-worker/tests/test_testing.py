@@ -141,7 +141,8 @@ def test_clients_run_together_and_in_turn_and_leave_nothing() -> None:
 
 
 def test_options_replace_those_of_the_server() -> None:
-    with TestClient(serve(double=Double), "--timeout", "50") as client:
+    with TestClient(serve(double=Double), "--timeout", "50", "--port", "1") as client:
+        assert not client.url.endswith(":1")
         assert client.post("/double", json={"x": 1, "sleep": 30}).status_code == 408
 
 

@@ -141,7 +141,7 @@ class TestClient:
     """Serves a `Server` on a free port of this machine during a `with` block, and sends requests to it.
 
     Its methods can be called from several threads. Several clients can run at the same time, also for one `Server`.
-    The service runs without TLS and `--admin`.
+    The service runs without TLS and `--admin`. It ignores `--address`, `--port` and `MOSEC_PORT`.
     """
 
     __test__ = False
