@@ -55,7 +55,9 @@ def test_failed_jobs_run_again_and_a_queue_is_emptied(client: Client, jobs: Jobs
     assert (jobs("delete", "--kind=job")["jobs"], jobs("list")["bytes"]) == (8, 0)
 
 
-def test_only_the_failed_lines_of_a_batch_run_again(client: Client, jobs: Jobs, tmp_path: Path) -> None:
+def test_only_the_failed_lines_of_a_batch_run_again(
+    sandbox: Cluster, client: Client, jobs: Jobs, tmp_path: Path
+) -> None:
     bulk, bodies = calls.connect(client.url), [{"needs": str(tmp_path / "model")}, {}, {}] * 3
     first = calls.finish(bulk, calls.submit(bulk, calls.to_lines(bodies, "/a"), "/a"))
     shown = jobs("show", first.id)
@@ -69,6 +71,18 @@ def test_only_the_failed_lines_of_a_batch_run_again(client: Client, jobs: Jobs, 
     assert [line["custom_id"] for line in calls.download(bulk, second.output_file_id)] == ["0", "3", "6"]
     assert second.metadata == {"retry_of": first.id}
     assert f"already retried as {new}" in jobs.run("retry", first.id, status=1).stderr
+
+    # `mosectl batch` deletes the files of its batches, and does not link a retry to them.
+    (tmp_path / "in").write_text(json.dumps({"needs": str(tmp_path / "font")}))
+    command = ["mosectl", "batch", f"{client.url}/a", str(tmp_path / "in"), str(tmp_path / "out")]
+    sandbox.run(*command, status=5)
+    (tmp_path / "font").touch()
+    sandbox.run(*command, "--retry-failed")
+    [group] = jobs("errors")["errors"]
+    [pipeline] = shown["pipelines"]
+    assert f"`mosectl logs {pipeline} --tail all`" in group["error"]
+    jobs("delete", group["example"])
+    assert jobs.ids("--state=failed") == jobs("errors")["errors"] == []
 
 
 def test_a_successful_retry_is_remembered_after_its_deletion(client: Client, jobs: Jobs, tmp_path: Path) -> None:

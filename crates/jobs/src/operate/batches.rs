@@ -34,7 +34,7 @@ pub(super) async fn run(store: &Store, selection: &Selection<'_>) -> Result<Answ
             continue;
         }
         if selection.action == Action::Errors {
-            answer.errors.extend(group_errors(store, batch).await?);
+            answer.errors.extend(group_errors(store, batch, &item).await?);
         }
         match selection.action.is_change() {
             true => change(store, selection, listed, &mut answer).await?,
@@ -96,7 +96,7 @@ fn describe(Listed { batch, routes, bytes }: &Listed) -> Item {
     }
 }
 
-async fn group_errors(store: &Store, batch: &Batch) -> Result<Vec<ErrorGroup>> {
+async fn group_errors(store: &Store, batch: &Batch, item: &Item) -> Result<Vec<ErrorGroup>> {
     let group = |error, count, example: &str| ErrorGroup {
         error,
         kind: Kind::Batch,
@@ -116,8 +116,15 @@ async fn group_errors(store: &Store, batch: &Batch) -> Result<Vec<ErrorGroup>> {
         .failed
         .saturating_sub(groups.iter().map(|group| group.count).sum());
     if rest > 0 {
+        let pipeline = match item.pipelines.as_slice() {
+            [only] => only.as_str(),
+            _ => "PIPELINE",
+        };
         groups.push(group(
-            "not grouped: see the results of the batch".into(),
+            format!(
+                "not grouped: see the results, and for exceptions \
+                `mosectl logs {pipeline} --tail all` or the script's log"
+            ),
             rest,
             &batch.id,
         ));

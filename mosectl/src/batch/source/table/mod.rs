@@ -108,7 +108,7 @@ impl Table {
             let line = row.line;
             let json = self.to_object(&row).map_err(|problem| ReadError::Invalid {
                 line,
-                message: format!("line {line} {problem}"),
+                message: format!("{} {problem}", row.position()),
             })?;
             row.cells.truncate(self.names.len());
             Ok(Item {
@@ -246,7 +246,15 @@ impl Table {
             let cell = &row.cells[*index];
             let json = cells::to_json(cell, field.as_ref(), self.decimal_mark).map_err(|remedy| {
                 let shown = format!("{cell:.60}");
-                format!("has {shown:?} in the column {:?}: {remedy}", self.names[*index])
+                let otherwise = if cells::to_json("", field.as_ref(), None).is_ok() {
+                    "leave the cell empty"
+                } else {
+                    "delete the row, or give the field a default in the worker and leave the cell empty"
+                };
+                format!(
+                    "has {shown:?} in the column {:?}: {remedy}. If there is no value, {otherwise}",
+                    self.names[*index]
+                )
             })?;
             members.extend(json.map(|json| format!("{key}:{json}")));
         }

@@ -22,10 +22,20 @@ pub(super) struct Dialect {
 
 pub(super) struct Row {
     pub(super) line: usize,
+    /// The number that a spreadsheet shows, for which line breaks in cells do not count.
+    pub(super) number: usize,
     pub(super) cells: Vec<String>,
 }
 
 impl Row {
+    pub(super) fn position(&self) -> String {
+        if self.number == self.line {
+            format!("line {}", self.line)
+        } else {
+            format!("line {} (row {} in a spreadsheet)", self.line, self.number)
+        }
+    }
+
     /// Returns whether it has several lines, each with all the cells. Two stray quotes have then joined them.
     pub(super) fn joins_tsv_rows(&self) -> bool {
         let text = self.cells.join("\t");
@@ -62,6 +72,7 @@ pub(super) fn read(stream: &Stream, dialect: Dialect) -> io::Result<impl Iterato
             is_decoded: stream.encoding.is_some(),
             row: Cursor::default(),
             row_line: 1,
+            row_number: 0,
             line: 1,
             is_after_cr: false,
         });
@@ -70,6 +81,7 @@ pub(super) fn read(stream: &Stream, dialect: Dialect) -> io::Result<impl Iterato
         Ok(false) => None,
         Ok(true) => Some(Ok(Row {
             line: reader.get_ref().row_line,
+            number: reader.get_ref().row_number,
             cells: record.iter().map(String::from).collect(),
         })),
         Err(error) => Some(Err(io::Error::other(error.to_string()))),
@@ -84,6 +96,7 @@ struct Checked {
     is_decoded: bool,
     row: Cursor<Vec<u8>>,
     row_line: usize,
+    row_number: usize,
     /// The line of the next byte.
     line: usize,
     is_after_cr: bool,
@@ -162,6 +175,8 @@ impl Read for Checked {
         if self.row.position() == self.row.get_ref().len() as u64 {
             let row = self.next_row()?;
             self.check_encoding(&row)?;
+            // Excel hides a first line that names the separator.
+            self.row_number += usize::from(self.row_line > 1 || !row.starts_with(b"sep="));
             self.row = Cursor::new(row);
         }
         self.row.read(buffer)

@@ -77,6 +77,7 @@ fn unusual_tables_are_read_or_their_problem_is_named() {
         ("a,b\n1,2\n1,x, y", "line 3 has 3 instead of 2 cells"),
         ("a,b\n1,x\ny", "line 3 has 1 instead of 2 cells"),
         ("a,b\n1,2\n\u{feff}a,b", "line 3 repeats the header"),
+        ("sep=;\na;b\n1;2\na;b", "line 4 (row 3 in a spreadsheet) repeats"),
         ("a,a\n1,2", "the header on line 1 has \"a\" twice"),
         ("v\na, b\nc, d", "line 1 (\"v\") may be the header or a title"),
         (
@@ -121,6 +122,17 @@ fn cells_get_the_type_of_their_field() {
         ("integer", "1.000", "write a whole number"),
         ("integer", "1E+15", "write a whole number"),
         ("integer", "", "line 2 has \"\" in the column \"V\""),
+        (
+            "integer",
+            "",
+            "no value, delete the row, or give the field a default",
+        ),
+        ("integer null", "#N/A", "no value, leave the cell empty"),
+        (
+            "number",
+            "1\r\n\"b\nc\";2\r\n\r\nd;#N/A",
+            "line 6 (row 5 in a spreadsheet) has \"#N/A\"",
+        ),
         ("integer null", "", ":null}"),
         ("number", "\u{2212},50", ":-0.50}"),
         ("number", "1,5E-3", ":1.5E-3}"),
@@ -154,7 +166,7 @@ proptest! {
         is_utf16 in any::<bool>(),
     ) {
         // Such a file is also valid TSV without quotes.
-        prop_assume!(separator != b'\t' || !rows.iter().any(|row| Row { line: 0, cells: row.to_vec() }.joins_tsv_rows()));
+        prop_assume!(separator != b'\t' || !rows.iter().any(|row| Row { line: 0, number: 0, cells: row.to_vec() }.joins_tsv_rows()));
         let mut writer = csv::WriterBuilder::new().delimiter(separator).from_writer(Vec::new());
         writer.write_record(["a", "b"])?;
         rows.iter().try_for_each(|row| writer.write_record(row))?;
