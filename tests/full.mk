@@ -18,7 +18,8 @@ part.compose := test-compose
 part.kubernetes := test-kubernetes
 
 ALL_PARTS := $(sort $(patsubst part.%,%,$(filter part.%,$(.VARIABLES))))
-PARTS := $(ALL_PARTS)
+# Empty means all, also for `make bench-report`, which has other parts.
+PARTS :=
 part_arguments = $(or $(part.$1),$(error there is no part "$1": set PARTS to some of $(ALL_PARTS)))
 
 test-full: ## run the long form of all suites, or only some parts, as with PARTS="requests jobs cluster"

@@ -63,3 +63,8 @@ def test_the_workflow_runs_each_part_before_a_release() -> None:
     jobs = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]
     assert jobs["full"]["strategy"]["matrix"] == {"target": ["test-full"], "part": list(PARTS)}
     assert jobs["release"]["needs"] == "full"
+
+
+def test_the_benchmark_report_does_not_get_these_parts() -> None:
+    commands = run("make", "--dry-run", "bench-report", "MEASURE=venv").stdout
+    assert re.search(r"-m report venv\s+\\", commands), commands
