@@ -28,13 +28,11 @@ use mosec_wire::tls::{ClusterCa, Role};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Heap allocations for a request. There is no tolerance, because ten runs on a busy machine had the same result.
-const ALLOCATIONS: u64 = 51;
-/// Bytes of these allocations. The ten results differed by 3 bytes. The test allows a difference of 1%, because small changes
-/// of types do not matter.
-const BYTES: u64 = 15_102;
-const ROUNDS: usize = 10;
-const REQUESTS: u64 = 100;
+/// Heap allocations for a request, including two with which the test starts its client.
+const ALLOCATIONS: u64 = 53;
+/// Bytes of these allocations. The test allows a difference of 1%, because small changes of types do not matter.
+const BYTES: u64 = 15_540;
+const REQUESTS: usize = 301;
 const BODY: &str = r#"{"text": "a small request"}"#;
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Environment variable of the process that takes the role of a Python worker.
@@ -51,17 +49,15 @@ fn a_request_needs_no_more_allocations_than_before() {
     let address = runtime.block_on(start_cluster(dir.path()));
     let connection = Arc::new(TcpStream::connect(address).unwrap());
     connection.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let rounds = [(); ROUNDS].map(|()| {
+    let requests = [(); REQUESTS].map(|()| {
         let connection = connection.clone();
-        let client = async { tokio::task::spawn_blocking(move || send_requests(&connection)).await };
+        let client = async { tokio::task::spawn_blocking(move || send_request(&connection)).await };
         measure(|| runtime.block_on(client).unwrap())
     });
-    // The other rounds include allocations of the first requests and of periodic tasks.
-    let lowest = |figure: fn(&AllocationInfo) -> u64| rounds.iter().map(figure).min().unwrap() / REQUESTS;
-    let (allocations, bytes) = (
-        lowest(|round| round.count_total),
-        lowest(|round| round.bytes_total),
-    );
+    // A mean would include the allocations of periodic tasks, which run more often in a slow test.
+    let median =
+        |figure: fn(AllocationInfo) -> u64| *requests.map(figure).select_nth_unstable(REQUESTS / 2).1;
+    let (allocations, bytes) = (median(|it| it.count_total), median(|it| it.bytes_total));
     assert!(
         allocations == ALLOCATIONS && bytes.abs_diff(BYTES) <= BYTES / 100,
         "a request needs {allocations} allocations with {bytes} bytes instead of {ALLOCATIONS} with {BYTES}: avoid additional \
@@ -70,20 +66,18 @@ fn a_request_needs_no_more_allocations_than_before() {
     );
 }
 
-/// Sends requests one after another, and waits for each response.
-fn send_requests(mut connection: &TcpStream) {
+/// Sends a request, and waits for its response.
+fn send_request(mut connection: &TcpStream) {
     let length = BODY.len();
     let request =
         format!("POST /inference HTTP/1.1\r\nhost: localhost\r\ncontent-length: {length}\r\n\r\n{BODY}");
     let mut buffer = [0; 4096];
-    for _ in 0..REQUESTS {
-        connection.write_all(request.as_bytes()).unwrap();
-        let mut length = 0;
-        while !buffer[..length].ends_with(BODY.as_bytes()) {
-            let read = connection.read(&mut buffer[length..]).unwrap();
-            assert!(read > 0, "{}", String::from_utf8_lossy(&buffer[..length]));
-            length += read;
-        }
+    connection.write_all(request.as_bytes()).unwrap();
+    let mut length = 0;
+    while !buffer[..length].ends_with(BODY.as_bytes()) {
+        let read = connection.read(&mut buffer[length..]).unwrap();
+        assert!(read > 0, "{}", String::from_utf8_lossy(&buffer[..length]));
+        length += read;
     }
 }
 
