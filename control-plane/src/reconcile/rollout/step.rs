@@ -43,7 +43,7 @@ pub enum WaitReason {
     /// A user must promote the canary of this pipeline.
     Promotion(PipelineName),
     /// Replaces `Promotion` while the requests so far exceed a threshold.
-    Thresholds { wanted: u32, excess: String },
+    Thresholds { wanted: u32 },
     /// The canary needs more requests before it can be promoted automatically.
     Requests { found: u64, wanted: u32 },
 }
@@ -66,8 +66,11 @@ impl fmt::Display for WaitReason {
                 write!(f, "min_healthy_time: {}s of {required:?}", healthy_for.as_secs())
             }
             Self::Promotion(pipeline) => write!(f, "promotion: mosectl rollout promote {pipeline}"),
-            Self::Thresholds { wanted, excess } => {
-                write!(f, "{wanted} requests before its thresholds apply: {excess}")
+            Self::Thresholds { wanted } => {
+                write!(
+                    f,
+                    "{wanted} requests before its thresholds apply, and exceeds them so far"
+                )
             }
             Self::Requests { found, wanted } => {
                 write!(f, "requests before automatic promotion: {found} of {wanted}")
@@ -350,7 +353,7 @@ impl Update<'_> {
         let wanted = std::mem::replace(&mut thresholds.min_requests, 1);
         let counts = self.traffic.counts(self.deployment().revision);
         match counts.check_thresholds(&thresholds) {
-            ThresholdResult::Exceeded(excess) => WaitReason::Thresholds { wanted, excess },
+            ThresholdResult::Exceeded(_) => WaitReason::Thresholds { wanted },
             ThresholdResult::WithinLimits | ThresholdResult::TooFewRequests => {
                 WaitReason::Promotion(self.spec().name.clone())
             }

@@ -625,7 +625,7 @@ fn canary_waits_for_promotion() {
     report_requests(&mut cluster, 47, 45);
     assert_eq!(
         wait_text(&cluster).unwrap(),
-        "50 requests before its thresholds apply: 45 of 47 requests failed (95.74%), but max_error_rate is 1%"
+        "50 requests before its thresholds apply, and exceeds them so far"
     );
     cluster.apply(promote());
     assert_eq!(cluster.settle(), ["2 serving 50% 1 | 5 rolling 50% 2"]);
