@@ -78,6 +78,7 @@ def test_only_the_failed_lines_of_a_batch_run_again(
     sandbox.run(*command, status=5)
     (tmp_path / "font").touch()
     sandbox.run(*command, "--retry-failed")
+    sandbox.wait_until(lambda: "not grouped" in jobs("errors")["errors"][0]["error"], "the removal of the lines")
     [group] = jobs("errors")["errors"]
     [pipeline] = shown["pipelines"]
     assert f"`mosectl logs {pipeline} --tail all`" in group["error"]
