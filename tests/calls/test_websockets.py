@@ -61,7 +61,7 @@ def counted_as(url: str, status: int) -> Iterator[None]:
 
 
 def test_messages_keep_their_type_and_pings_get_a_pong(url: str) -> None:
-    with counted_as(url, 101), connect(f"{url}/echo") as socket:
+    with counted_as(url, 101), connect(f"{url}/echo", close_timeout=TIMEOUT) as socket:
         assert "sec-websocket-extensions" not in socket.response.headers
         for message in ("", b"", "é" * (MAX_BYTES // 2), bytes(MAX_BYTES), b"\x88\x000\r\nmosec-status: 500\r\n\r\n"):
             socket.send(message)
@@ -170,7 +170,7 @@ def test_memory_stays_flat_during_calls(url: str, messages: int) -> None:
 
 @pytest.mark.long
 def test_the_worker_sends_pings_and_needs_no_pong() -> None:
-    server = Server()
+    server = Server(timeout=f"{TIMEOUT}s")
     server.append_worker(Echo, route="/echo")
     with TestClient(server) as client, client.websocket("/echo") as socket:
         start = time.monotonic()
@@ -204,7 +204,7 @@ def test_a_dry_run_finds_a_missing_package(tmp_path: Path) -> None:
 
 
 def test_the_test_client_opens_websockets_and_its_end_closes_them() -> None:
-    server = Server()
+    server = Server(timeout=f"{TIMEOUT}s")
     assert server.append_worker(Echo, route="/echo").max_concurrency == 64
     with contextlib.ExitStack() as later:
         with TestClient(server) as client:

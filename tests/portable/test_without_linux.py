@@ -3,6 +3,7 @@
 These tests do not select the portable code themselves, so they fail if `make test-portable` does not.
 """
 
+import contextlib
 import json
 import os
 import re
@@ -80,7 +81,9 @@ def check_requests(box, url):
 
 def check_crash_and_stop(box, url, daemon):
     worker, child = call(f"{url}/echo", "child")
-    assert "eventfd" not in " ".join(map(os.path.realpath, Path(f"/proc/{worker}/fd").iterdir()))
+    for descriptor in Path(f"/proc/{worker}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):  # a thread opens and closes a socket for each page of metrics
+            assert "eventfd" not in os.readlink(descriptor)
     assert {each.type for each in psutil.Process(worker).net_connections("unix")} == {socket.SOCK_STREAM}
     os.kill(worker, signal.SIGKILL)
     box.wait_until(lambda: not is_running(child), "that the agent ends the child")
