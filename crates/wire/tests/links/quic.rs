@@ -336,7 +336,7 @@ async fn a_payload_that_does_not_arrive_completely_releases_its_memory() {
 
 #[tokio::test]
 async fn small_frames_do_not_wait_behind_large_ones() {
-    bounded(async {
+    bounded_transfer(async {
         send_small_frame_after_large_ones(quic_pair(Settings::default()).await).await;
         send_small_frame_after_large_ones(tcp_pair(Settings::default()).await).await;
         send_small_frame_after_large_ones(crate::without_udp::pair(Settings::default()).await).await;

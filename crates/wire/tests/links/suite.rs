@@ -33,7 +33,7 @@ macro_rules! suite {
         mod without_udp {
             $(#[tokio::test]
             async fn $test() {
-                crate::support::bounded(async {
+                crate::support::bounded_transfer(async {
                     let pair = crate::without_udp::pair(super::settings()).await;
                     super::$test(pair).await;
                 })

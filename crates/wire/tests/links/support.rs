@@ -96,6 +96,12 @@ pub(crate) async fn bounded<T>(test: impl Future<Output = T>) -> T {
     finished.expect("the test should finish in time")
 }
 
+/// Like [`bounded`], for tests that may encrypt hundreds of megabytes. Their duration depends on the free CPU time.
+pub(crate) async fn bounded_transfer<T>(test: impl Future<Output = T>) -> T {
+    let finished = tokio::time::timeout(Duration::from_secs(120), test).await;
+    finished.expect("the transfer should finish in time")
+}
+
 /// Returns the next frame, except heartbeats, or `None` if the peer has closed the link.
 pub(crate) async fn next_frame(receiver: &mut FrameReceiver) -> Option<Frame> {
     loop {
