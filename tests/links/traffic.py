@@ -4,6 +4,9 @@ import contextlib
 import os
 import random
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPConnection
+from urllib.parse import urlsplit
 
 import pytest
 from kit import ROOT, TIMEOUT, call, fetch, fetch_text
@@ -59,11 +62,24 @@ def echoes(url, size):
     return response.body == body
 
 
+def echoes_while_sending(url, size):
+    """The engine responds as it reads, so a client that first sends all of a large body can block it."""
+    body, parts = random.Random(size).randbytes(size), urlsplit(url)
+    with contextlib.closing(HTTPConnection(parts.netloc, timeout=TIMEOUT)) as connection, ThreadPoolExecutor() as pool:
+        connection.request("POST", parts.path, headers={"content-length": str(size)})
+        sent = pool.submit(connection.send, body)
+        response = connection.getresponse()
+        received = response.read()
+        assert response.status == 200, received
+        sent.result()
+    return received == body
+
+
 def check_every_kind(cluster):
     url = cluster.url
     # A small frame, a large one, and a payload that needs a tunnel.
     for size in 100, 1 << 20, 9 << 20:
-        assert echoes(f"{url}/echo", size) and echoes(f"{url}/engine/echo", size)
+        assert echoes(f"{url}/echo", size) and echoes_while_sending(f"{url}/engine/echo", size)
     for path in "/count", "/engine/count/20":
         events = [line for line in fetch_text(url + path, b"20").splitlines() if line.startswith("data")]
         assert events == [f"data: {number}" for number in range(20)]
