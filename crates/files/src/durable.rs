@@ -27,11 +27,14 @@ pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     sync(parent(to))
 }
 
-/// Creates a directory and its missing parents.
+/// Creates a directory and its missing parents. If it is in the temporary directory of a killed program, that is kept.
 pub fn create_dir(dir: &Path) -> io::Result<()> {
     let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
     let missing: Vec<_> = dir.ancestors().take_while(is_missing).collect();
     fs::create_dir_all(dir)?;
+    if let Some(kept) = crate::temp::keep_abandoned(dir)? {
+        sync(&kept)?;
+    }
     missing.into_iter().try_for_each(|dir| sync(parent(dir)))
 }
 
@@ -51,6 +54,27 @@ mod tests {
     use std::os::unix::fs::MetadataExt as _;
 
     use super::*;
+    use crate::temp::LockedDir;
+
+    #[test]
+    fn a_temporary_directory_is_kept_if_it_is_used_after_its_program_was_killed() {
+        let root = tempfile::tempdir().unwrap();
+        let user = root.path().metadata().unwrap().uid();
+        let start = || LockedDir::replace_abandoned(root.path(), "mosec-", user).unwrap();
+        let live = start();
+        create_dir(&live.path().join("state")).unwrap();
+        assert!(live.path().join(live.path().file_name().unwrap()).exists());
+        let killed = ["mosec-a", "mosec-b", "mosec-c"].map(|name| {
+            let dir = root.path().join(name);
+            fs::create_dir(&dir).unwrap();
+            fs::write(dir.join(name), "").unwrap();
+            dir
+        });
+        create_dir(&killed[0]).unwrap();
+        create_dir(&killed[1].join("state")).unwrap();
+        start();
+        assert_eq!(killed.map(|it| it.exists()), [true, true, false]);
+    }
 
     #[test]
     fn a_file_is_replaced_by_a_private_one_without_leftovers() {

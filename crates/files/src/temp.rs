@@ -7,6 +7,9 @@ use std::path::{Path, PathBuf};
 
 use tempfile::{NamedTempFile, TempDir};
 
+/// The start of the name of each directory with a mark.
+const COMMON_PREFIX: &str = "mosec-";
+
 /// A directory that is locked while it is in use. Dropping this removes it.
 #[derive(Debug)]
 pub struct LockedDir {
@@ -20,10 +23,10 @@ pub struct LockedDir {
 impl LockedDir {
     /// Removes the directories that this function has created for killed processes of `user`, and creates a new one.
     pub fn replace_abandoned(parent: &Path, prefix: &str, user: u32) -> io::Result<Self> {
-        let is_free = |file: PathBuf| matches!(crate::lock::try_lock(&file), Ok(Some(_)));
-        // Earlier releases write no mark. A program that has been given the directory for its data holds `lock`.
+        debug_assert!(prefix.starts_with(COMMON_PREFIX));
+        // Earlier releases write and remove no mark, but hold `lock` if they have been given the directory for their data.
         remove_unlocked(parent, prefix, user, |dir| {
-            mark_of(dir).is_file() && is_free(mark_of(dir)) && is_free(dir.join("lock"))
+            is_abandoned(dir) && is_free(&dir.join("lock"))
         });
         // The umask decides, because an engine may read its code as another user.
         let mut new = Self::create(parent, prefix, 0o777)?;
@@ -74,6 +77,29 @@ pub fn remove_unlocked(parent: &Path, prefix: &str, user: u32, condition: impl F
     }
 }
 
+/// If `path` is in an abandoned directory, removes the mark and returns that directory.
+pub(crate) fn keep_abandoned(path: &Path) -> io::Result<Option<PathBuf>> {
+    let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    let Some(dir) = path.ancestors().find(|dir| is_abandoned(dir)) else {
+        return Ok(None);
+    };
+    match fs::remove_file(mark_of(dir)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(Some(dir.to_owned())),
+    }
+}
+
+fn is_abandoned(dir: &Path) -> bool {
+    let (name, mark) = (dir.file_name().unwrap_or_default(), mark_of(dir));
+    name.to_string_lossy().starts_with(COMMON_PREFIX)
+        && mark.metadata().is_ok_and(|it| it.is_file() && it.len() == 0)
+        && is_free(&mark)
+}
+
+fn is_free(file: &Path) -> bool {
+    matches!(crate::lock::try_lock(file), Ok(Some(_)))
+}
+
 /// The mark has the name of its directory, so a directory that a user has copied or renamed is kept.
 fn mark_of(dir: &Path) -> PathBuf {
     dir.join(dir.file_name().unwrap_or_default())
@@ -87,11 +113,11 @@ mod tests {
     fn only_abandoned_directories_of_this_user_are_removed() {
         let root = tempfile::tempdir().unwrap();
         let user = root.path().metadata().unwrap().uid();
-        let start = |user| LockedDir::replace_abandoned(root.path(), "a-", user).unwrap();
+        let start = |user| LockedDir::replace_abandoned(root.path(), "mosec-", user).unwrap();
         let live = start(user);
         let [killed, reused, moved] = [user; 3].map(start).map(|it| it.dir.keep());
         let _lock = crate::lock::try_lock(&reused.join("lock")).unwrap();
-        let [earlier, saved] = ["a-earlier", "a-saved"].map(|name| root.path().join(name));
+        let [earlier, saved] = ["mosec-earlier", "mosec-saved"].map(|name| root.path().join(name));
         fs::create_dir(&earlier).unwrap();
         fs::rename(&moved, &saved).unwrap();
         std::os::unix::fs::symlink(&saved, &moved).unwrap();

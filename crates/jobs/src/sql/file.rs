@@ -49,8 +49,8 @@ fn create_private(path: &Path) -> io::Result<(Metadata, Option<File>)> {
             "it is a directory: name a file in it, such as jobs.db",
         ));
     }
+    durable::create_dir(durable::parent(path))?;
     if !path.exists() {
-        durable::create_dir(durable::parent(path))?;
         OpenOptions::new()
             .append(true)
             .create(true)
