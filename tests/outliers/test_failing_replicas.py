@@ -163,3 +163,24 @@ def test_the_only_replica_of_a_node_is_compared_with_other_nodes(cluster: Cluste
     fault.write_text("slow")
     wait_until_avoided(fault.name, *cluster.urls * 2)
     cluster.wait_until(lambda: not replicas(cluster, failing=True), "its recovery")
+
+
+@pytest.mark.long
+def test_a_callee_on_another_node_gets_its_trials_with_little_load(cluster: Cluster, tmp_path: Path) -> None:
+    caller = {"worker": "flaky:Caller", "calls": {"callee": "model"}, "node_selector": {"node": "agent-1"}}
+    model = {"worker": "flaky:Batches", "replicas": 2, "max_batch_size": 2, "max_wait": "1ms"}
+    stages = [{"name": "caller", "env": {"FAULT": "none"}, **caller}, {"name": "model", **model}]
+    routes = [{"path": "/inference", "stages": ["caller"]}]
+    cluster.deploy({"pipeline": "test", "source": SOURCE, "stages": stages, "routes": routes})
+    near, far = tmp_path / "agent-1", tmp_path / "agent-2"
+    far.write_text("raise")
+    # Calls leave their node only while its replica is busy.
+    near.write_text("slow")
+    results = []
+    with Load(*[lambda: results.append(fails(cluster.url))] * 4) as load:
+        load.wait_until(lambda: sum(results) >= 8, "failures on the other node")
+    near.unlink()
+    with traffic(cluster.url) as load:
+        load.wait_until(lambda: replicas(cluster, node=far.name, failing=True), "a failing replica")
+        far.unlink()
+        load.wait_until(lambda: not replicas(cluster, failing=True), "its recovery")

@@ -55,6 +55,8 @@ pub(crate) struct Targets<T> {
     /// The targets that may receive a batch now, by [`Rank`].
     available: [Vec<TargetId>; RANKS],
     local: Option<TargetId>,
+    /// A target that has opened its window again after a rest, and has had no batch since then.
+    returned: Option<TargetId>,
     /// The targets that accept parts, best first.
     offers: BTreeSet<OfferKey>,
     /// Targets that get no batches until a certain time, in the order in which they were paused.
@@ -70,6 +72,7 @@ struct Entry<T> {
     parts: Parts,
     paused_until: Option<Instant>,
     has_reported_idle: bool,
+    has_had_batch: bool,
     /// Rank and index in [`Targets::available`].
     position: Option<(Rank, usize)>,
 }
@@ -132,6 +135,7 @@ impl<T> Default for Targets<T> {
             entries: FxHashMap::default(),
             available: Default::default(),
             local: None,
+            returned: None,
             offers: BTreeSet::new(),
             paused: VecDeque::new(),
             total: Load::default(),
@@ -147,15 +151,19 @@ impl<T: Clone> Targets<T> {
         } else if self.local == Some(id) {
             self.local = None;
         }
-        self.entries.entry(id).or_insert_with(|| Entry {
+        let entry = self.entries.entry(id).or_insert_with(|| Entry {
             target,
             window: Window::default(),
             batch_sizes: VecDeque::new(),
             parts: Parts::default(),
             paused_until: None,
             has_reported_idle: false,
+            has_had_batch: false,
             position: None,
         });
+        if entry.has_had_batch && entry.window == STARTING && window.replicas > 0 && !is_local {
+            self.returned = Some(id);
+        }
         self.change(id, |entry| entry.window = window);
     }
 
@@ -240,7 +248,12 @@ impl<T: Clone> Targets<T> {
         let availability = self.availability();
         let local_rank = self.local.and_then(|id| self.entries.get(&id)?.rank());
         if local_rank.is_some_and(|rank| (rank == Rank::Busy) == (availability == Availability::Busy)) {
-            return self.local;
+            // With little load, a replica that has failed on another node would otherwise never get its trial.
+            let rank = self.returned.and_then(|id| self.entries.get(&id)?.rank());
+            return match rank {
+                None | Some(Rank::Busy) => self.local,
+                Some(_) => self.returned,
+            };
         }
         let maybe_idle = &self.available[Rank::MaybeIdle as usize];
         let best = match draws[2] % CHOICES_PER_PROBE {
@@ -327,7 +340,9 @@ impl<T: Clone> Targets<T> {
 
     /// Records that a batch is sent to a target.
     pub(crate) fn start_batch(&mut self, id: TargetId, requests: usize) {
+        self.returned.take_if(|returned| *returned == id);
         self.change(id, |entry| {
+            entry.has_had_batch = true;
             entry.batch_sizes.push_back(requests);
             entry.parts.was_returned = false;
             entry.has_reported_idle = false;

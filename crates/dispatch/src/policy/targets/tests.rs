@@ -79,6 +79,22 @@ fn the_local_target_comes_before_others_with_the_same_availability() {
 }
 
 #[test]
+fn a_target_that_has_rested_gets_one_batch_before_the_local_one() {
+    let mut targets = Targets::default();
+    targets.set(A, (), true, window(1, 2));
+    // The first start is no rest.
+    for expected in [A, B, B] {
+        targets.set(B, (), false, STARTING);
+        assert_eq!(targets.pick(DRAWS[0]), Some(A));
+        targets.set(B, (), false, window(1, 2));
+        assert_eq!(targets.pick(DRAWS[0]), Some(expected));
+        targets.start_batch(B, 1);
+        targets.finish_batch(B, 1);
+        assert_eq!(targets.pick(DRAWS[0]), Some(A));
+    }
+}
+
+#[test]
 fn a_reported_idle_replica_is_preferred_until_the_next_batch() {
     let mut targets = targets([(A, 1, 9, 0), (B, 1, 9, 0), (C, 1, 9, 0)]);
     targets.report_idle(B);
