@@ -27,7 +27,6 @@ if __name__ == "__main__":
 # Fields that the passing of time or a restart changes.
 VOLATILE = {"state", "health", "address", "incarnation", "build", "silent_ms", "last_contact_ms", "cpus", "memory"}
 VOLATILE |= {"quic_links", "tcp_links"}
-VOLATILE |= {"quic_links", "tcp_links"}
 
 
 def manifest(name: str) -> dict[str, Any]:

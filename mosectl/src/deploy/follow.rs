@@ -354,9 +354,17 @@ fn interrupted_message(pipeline: &PipelineName) -> String {
     )
 }
 
+fn warning_of_errors(canary: &RevisionReport) -> String {
+    match (canary.traffic.errors, canary.traffic.requests) {
+        (0, _) => String::new(),
+        (errors, requests) => format!("\n  warning: it had errors in {errors} of {requests} requests"),
+    }
+}
+
 fn canary_message(pipeline: &PipelineName, revision: &RevisionReport) -> String {
+    let errors = warning_of_errors(revision);
     format!(
-        "{pipeline} revision {} is a canary with {}% of the requests\n  \
+        "{pipeline} revision {} is a canary with {}% of the requests{errors}\n  \
          mosectl rollout promote {pipeline}   sends it all requests\n  \
          mosectl rollout abort {pipeline}     ends the rollout\n",
         revision.revision, revision.weight
@@ -389,9 +397,9 @@ fn waiting_for_requests_message(pipeline: &PipelineName, found: &RevisionReport)
     if let Some(time) = thresholds.max_p99 {
         conditions.push(format!("99% finish within {time:?}"));
     }
-    let conditions = conditions.join(" and ");
+    let (conditions, errors) = (conditions.join(" and "), warning_of_errors(found));
     format!(
-        "{pipeline} revision {revision} is a healthy canary with {weight}% of the requests\n  \
+        "{pipeline} revision {revision} is a healthy canary with {weight}% of the requests{errors}\n  \
          it is promoted automatically after {required} requests ({received} so far), if {conditions}\n  \
          mosectl rollout status {pipeline} --watch   shows its progress\n  \
          mosectl rollout promote {pipeline}          promotes it now\n  \
@@ -511,7 +519,7 @@ mod tests {
         let report = Report::try_from(response).unwrap();
         let mut canary = report.revision(9).unwrap().clone();
         canary.weight = 10;
-        canary.traffic.requests = 12;
+        (canary.traffic.requests, canary.traffic.errors) = (12, 0);
         canary.rollout.thresholds.max_errors = Some(50);
         canary.rollout.thresholds.max_p99 = Some(Duration::from_millis(250));
         let expected = "\
@@ -523,6 +531,10 @@ ocr revision 9 is a healthy canary with 10% of the requests
 ";
         let name = PipelineName::new("ocr").unwrap();
         assert_eq!(waiting_for_requests_message(&name, &canary), expected);
+        canary.traffic.errors = 11;
+        for message in [waiting_for_requests_message, canary_message] {
+            assert!(message(&name, &canary).contains("\n  warning: it had errors in 11 of 12 requests\n"));
+        }
     }
 
     #[test]

@@ -17,6 +17,7 @@ export interface Action {
 
 type Target = Pick<Revision, "name" | "revision">;
 type Size = Pick<Stage, "name" | "goal">;
+type Canary = Target & { stages: Size[]; traffic: Pick<Revision["traffic"], "errors" | "requests"> };
 
 function mosectl(...words: (string | number)[]): string {
   const quote = (word: string) => (/^[\w%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
@@ -46,12 +47,16 @@ function fewerReplicas(name: string, serving: Size[], next: Size[]): string | un
   return `This revision has fewer replicas: ${changes.join(", ")}. To keep them, first run \`${command}\`.`;
 }
 
-export const promote = ({ name, revision, stages }: Target & { stages: Size[] }, serving: Size[]): Action => ({
+function errorsOf({ errors, requests }: Canary["traffic"]): string | undefined {
+  return errors > 0 ? `This revision had errors in ${errors} of its ${requests} requests.` : undefined;
+}
+
+export const promote = ({ name, revision, stages, traffic }: Canary, serving: Size[]): Action => ({
   ...onPipeline(name, "promote"),
   label: "Promote",
   title: `Promote revision ${revision} of ${name}`,
   effect: "It replaces the serving revision, and then receives all requests.",
-  warning: fewerReplicas(name, serving, stages),
+  warning: [errorsOf(traffic), fewerReplicas(name, serving, stages)].join(" ").trim() || undefined,
   plan: () => ({ command: mosectl("rollout", "promote", name, "--revision", revision), body: { revision } }),
 });
 
