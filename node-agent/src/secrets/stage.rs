@@ -16,7 +16,7 @@ use super::mask::Mask;
 use super::saved::{NodeKey, Values};
 
 /// Reason why a stage does not have its secrets.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum SecretError {
     /// A later attempt may succeed.
     #[error("{0}")]

@@ -34,8 +34,11 @@ struct Inner {
     /// `None` if the agent has no data directory.
     saved: Option<SavedSecrets>,
     /// By [`Need::id`].
-    loaded: Mutex<HashMap<String, Arc<OnceCell<StageSecrets>>>>,
+    loaded: Mutex<HashMap<String, Arc<Attempt>>>,
 }
+
+/// All who wait share a failure too. Otherwise, each would wait for the timeouts of those before it.
+type Attempt = OnceCell<Result<StageSecrets, SecretError>>;
 
 /// The secrets that one stage uses. Their values never change during the life of its revision.
 #[derive(Clone)]
@@ -110,7 +113,7 @@ impl SecretStore {
     }
 
     async fn load(&self, Need { id, stage, uses }: Need) -> Result<StageSecrets, SecretError> {
-        let cell = self.0.loaded.lock().entry(id.clone()).or_default().clone();
+        let cell = self.attempt_for(&id);
         let load = || async {
             let values = match self.run(move |inner| inner.saved.as_ref()?.read(&id)).await {
                 Some(values) => values,
@@ -119,7 +122,17 @@ impl SecretStore {
             self.run(|inner| StageSecrets::new(uses, values, inner.key.clone(), inner.files.clone()))
                 .await
         };
-        cell.get_or_try_init(load).await.cloned()
+        cell.get_or_init(load).await.clone()
+    }
+
+    /// Returns the attempt that is running or has succeeded, or else a new one.
+    fn attempt_for(&self, id: &str) -> Arc<Attempt> {
+        let mut loaded = self.0.loaded.lock();
+        let attempt = loaded.entry(id.to_owned()).or_default();
+        if attempt.get().is_some_and(Result::is_err) {
+            *attempt = Arc::default();
+        }
+        attempt.clone()
     }
 
     /// Keeps exactly the values that the replicas of `node` need, until the sender of `topology` is dropped.

@@ -211,6 +211,28 @@ async fn values_survive_a_restart_and_a_new_history_until_they_are_unused() {
     assert_eq!(count_entries(&dir.path().join("secrets")), 0);
 }
 
+#[tokio::test]
+async fn replicas_that_wait_together_share_one_failure() {
+    let dir = tempfile::tempdir().unwrap();
+    let results = vec![Ok(values(VALUE)), Err(SecretError::Unavailable("down".into()))];
+    let results = parking_lot::Mutex::new(results);
+    let fetch = Arc::new(move |_| {
+        let result = results.lock().pop().unwrap();
+        tokio::task::yield_now().map(|()| result).boxed()
+    });
+    let store = SecretStore::open(fetch, NodeKey::new(b"key"), None, FilesRoot::below(dir.path()));
+    let deployment = &topology(1).deployments[0];
+    let (revision, stage) = (deployment.revision, StageIndex(0));
+    let gets = async || {
+        store
+            .get(&deployment.spec, StageKey { revision, stage })
+            .await
+            .is_ok()
+    };
+    assert_eq!(tokio::join!(gets(), gets()), (false, false));
+    assert!(gets().await && gets().await);
+}
+
 #[test]
 fn only_a_file_can_hold_a_null_byte() {
     let dir = tempfile::tempdir().unwrap();
