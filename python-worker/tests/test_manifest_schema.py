@@ -65,7 +65,7 @@ VALUES = [
 BEYOND_THE_SCHEMA = re.compile(
     "no stage |already used|the stage itself|expected the start of the path|only applies to routes|requires gpus"
     "|a name on the hub|a branch, tag or commit|expected a pattern|only applies to workers|gets all methods"
-    "|expected a file in"
+    "|expected a file in|`prompt` only applies|in a cycle"
 )
 # A pattern cannot compute the number that a text stands for.
 OUT_OF_RANGE = re.compile(r"expected (\d|at least|at most|.* above (zero|0))")
