@@ -223,6 +223,7 @@ def collections() -> Iterator[list[str]]:
 def test_encoding_does_not_trigger_garbage_collection(collections: list[str]) -> None:
     value = {"a": [1, 2**63, -(2**100), 1.5, "ä", None, True, (), {}, {"b": (1, 2)}], 7: "x" * 10_000}
     encode = native.encode_json
+    len(value)  # From Python 3.12, the collection that the literal has scheduled runs after the next call.
     before = len(collections)
     encode(value)
     after = len(collections)
