@@ -55,8 +55,8 @@ pub(crate) struct Targets<T> {
     /// The targets that may receive a batch now, by [`Rank`].
     available: [Vec<TargetId>; RANKS],
     local: Option<TargetId>,
-    /// A target that has opened its window again after a rest, and has had no batch since then.
-    returned: Option<TargetId>,
+    /// The targets that have opened their windows again after a rest, and have had no batch since then.
+    returned: BTreeSet<TargetId>,
     /// The targets that accept parts, best first.
     offers: BTreeSet<OfferKey>,
     /// Targets that get no batches until a certain time, in the order in which they were paused.
@@ -135,7 +135,7 @@ impl<T> Default for Targets<T> {
             entries: FxHashMap::default(),
             available: Default::default(),
             local: None,
-            returned: None,
+            returned: BTreeSet::new(),
             offers: BTreeSet::new(),
             paused: VecDeque::new(),
             total: Load::default(),
@@ -162,7 +162,7 @@ impl<T: Clone> Targets<T> {
             position: None,
         });
         if entry.has_had_batch && entry.window == STARTING && window.replicas > 0 && !is_local {
-            self.returned = Some(id);
+            self.returned.insert(id);
         }
         self.change(id, |entry| entry.window = window);
     }
@@ -176,6 +176,7 @@ impl<T: Clone> Targets<T> {
         });
         self.offers.retain(|&(.., other)| other != id);
         self.entries.remove(&id);
+        self.returned.remove(&id);
         self.local = self.local.filter(|local| *local != id);
     }
 
@@ -249,11 +250,8 @@ impl<T: Clone> Targets<T> {
         let local_rank = self.local.and_then(|id| self.entries.get(&id)?.rank());
         if local_rank.is_some_and(|rank| (rank == Rank::Busy) == (availability == Availability::Busy)) {
             // With little load, a replica that has failed on another node would otherwise never get its trial.
-            let rank = self.returned.and_then(|id| self.entries.get(&id)?.rank());
-            return match rank {
-                None | Some(Rank::Busy) => self.local,
-                Some(_) => self.returned,
-            };
+            let is_free = |id: &TargetId| self.entries[id].rank().is_some_and(|rank| rank != Rank::Busy);
+            return self.returned.iter().copied().find(is_free).or(self.local);
         }
         let maybe_idle = &self.available[Rank::MaybeIdle as usize];
         let best = match draws[2] % CHOICES_PER_PROBE {
@@ -340,7 +338,7 @@ impl<T: Clone> Targets<T> {
 
     /// Records that a batch is sent to a target.
     pub(crate) fn start_batch(&mut self, id: TargetId, requests: usize) {
-        self.returned.take_if(|returned| *returned == id);
+        self.returned.remove(&id);
         self.change(id, |entry| {
             entry.has_had_batch = true;
             entry.batch_sizes.push_back(requests);

@@ -92,6 +92,19 @@ fn a_target_that_has_rested_gets_one_batch_before_the_local_one() {
         targets.finish_batch(B, 1);
         assert_eq!(targets.pick(DRAWS[0]), Some(A));
     }
+    // Two nodes that return together each get a batch.
+    for id in [B, C] {
+        targets.set(id, (), false, window(1, 2));
+        targets.start_batch(id, 1);
+        targets.finish_batch(id, 1);
+        targets.set(id, (), false, STARTING);
+        targets.set(id, (), false, window(1, 2));
+    }
+    for expected in [B, C, A] {
+        assert_eq!(targets.pick(DRAWS[0]), Some(expected));
+        targets.start_batch(expected, 1);
+        targets.finish_batch(expected, 1);
+    }
 }
 
 #[test]
