@@ -398,8 +398,9 @@ fn waiting_for_requests_message(pipeline: &PipelineName, found: &RevisionReport)
         conditions.push(format!("99% finish within {time:?}"));
     }
     let (conditions, errors) = (conditions.join(" and "), warning_of_errors(found));
+    let healthy = if errors.is_empty() { "healthy " } else { "" };
     format!(
-        "{pipeline} revision {revision} is a healthy canary with {weight}% of the requests{errors}\n  \
+        "{pipeline} revision {revision} is a {healthy}canary with {weight}% of the requests{errors}\n  \
          it is promoted automatically after {required} requests ({received} so far), if {conditions}\n  \
          mosectl rollout status {pipeline} --watch   shows its progress\n  \
          mosectl rollout promote {pipeline}          promotes it now\n  \
@@ -534,6 +535,7 @@ ocr revision 9 is a healthy canary with 10% of the requests
         canary.traffic.errors = 11;
         for message in [waiting_for_requests_message, canary_message] {
             assert!(message(&name, &canary).contains("\n  warning: it had errors in 11 of 12 requests\n"));
+            assert!(!message(&name, &canary).contains("healthy"));
         }
     }
 
