@@ -48,10 +48,10 @@ STEPS = [
         Step(name, f"{MAKE} {name}", ("build",), 50)
         for name in ("check-rust", "old-wheels", "test-loom", "check-python")
     ),
-    # No other step uses its build or its tools, which take gigabytes.
+    # That crate has all code that differs on macOS. No other step uses this build or its tools, which take gigabytes.
     Step(
         "check-macos",
-        "trap 'rm -rf target/macos target/macos-env target/release-venv' EXIT; make check-macos",
+        "trap 'rm -rf target/macos target/macos-env target/release-venv' EXIT; make check-macos PACKAGE=mosec-shm-ring",
         ("build", "install-clients", "install-kubernetes"),
         share=50,
     ),

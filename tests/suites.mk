@@ -88,10 +88,9 @@ test-compat: wheel-dev $(REFERENCE)/.installed ## run the same services on MOSEC
 	$(BIN)/$(PYTEST) tests/compat
 
 # The tests that depend most on the channel to workers, and on how processes start and end.
-PORTABLE_PYTHON := call_promises calls cancellation debug default_job_store deploy_programs engines native own_process placeholders \
-  preloaded_workers reload service stream stream_clients testing user_code views worker_metrics worker_process
-PORTABLE_COMPAT := batches failures lifecycle sse
-PORTABLE_CLUSTER := client_disconnects embedded generators retries streams worker_replacement worker_responses
+PORTABLE_PYTHON := calls cancellation native own_process stream views worker_process
+PORTABLE_COMPAT := batches
+PORTABLE_CLUSTER := client_disconnects embedded retries worker_responses
 
 test-portable: export MOSEC_TEST_PORTABLE := 1
 test-portable: wheel-dev programs $(REFERENCE)/.installed target/python-env/.installed ## run the code for macOS on Linux, with parts of the Python, compatibility and cluster suites

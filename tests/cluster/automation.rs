@@ -117,6 +117,76 @@ mod long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn rollouts_report_json_and_repeats_keep_the_history() -> anyhow::Result<()> {
+        let cluster = Cluster::start(Options::minimal()).await?;
+        let run = |line: &str| cluster.run_json(line);
+        let [one, two] = ["one", "two"].map(|text| check_out(&cluster, text, text, ""));
+        let (one, two) = (one?, two?);
+        let first = run(&format!("deploy {one}"))?;
+        let expected = json!({
+            "pipeline": "text", "revision": first["revision"], "changed": true, "outcome": "serving",
+            "replaced": null, "reason": null, "routes": ["/text"], "models": [],
+        });
+        assert_eq!(first, expected);
+        assert_eq!(run(&format!("deploy {two}"))?["replaced"], first["revision"]);
+        for _ in 0..5 {
+            run(&format!("deploy {two}"))?;
+            run("rollout restart text")?;
+        }
+        run("rollback text")?;
+        assert_eq!(run(&format!("deploy {two} --if-changed"))?["changed"], false);
+        run(&format!("rollback text {}", first["revision"]))?;
+        assert_eq!(run(&format!("deploy {one} --if-changed"))?["changed"], false);
+
+        let scaled = run("scale text only=2")?;
+        assert_eq!(
+            scaled["stages"],
+            json!([{"name": "only", "replicas": 2, "ready": 2}])
+        );
+        let plan = run(&format!("plan -f {one}"))?;
+        assert_eq!(plan["changed"], true);
+        assert_eq!(plan["changes"], json!(["~ stages.only.replicas: 2 -> 1"]));
+
+        let settings = "rollout:\n  min_healthy_time: 0s\n  canary: {replicas: 1, weight: 10%}\n";
+        let deploy_canary = format!("deploy {}", check_out(&cluster, "canary", "three", settings)?);
+        let canary = run(&deploy_canary)?;
+        assert_eq!(canary["outcome"], "canary");
+        assert_eq!(run("rollout set-weight text 20%")?["weight"], 20);
+        assert_eq!(run("rollout abort text")?["revision"], canary["revision"]);
+        run(&deploy_canary)?;
+        assert_eq!(run("rollout promote text")?["outcome"], "serving");
+        cluster.clean_up();
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn exit_codes_show_the_health_of_pipelines_and_nodes() -> anyhow::Result<()> {
+        let mut cluster = Cluster::start(Options::minimal()).await?;
+        deploy(&cluster, &check_out(&cluster, "one", "one", "")?)?;
+        let wait_for = async |cluster: &Cluster, expected: [i32; 2]| {
+            // Replicas move after the default `--node-grace` of 30 s.
+            eventually(&format!("exit codes {expected:?}"), 2 * TIMEOUT, || async {
+                let code = |args: &[&str]| cluster.mosectl(args).ok()?.status.code();
+                let pipeline = code(&["rollout", "status", "text", "--exit-code"])?;
+                ([pipeline, code(&["status", "--exit-code"])?] == expected).then_some(())
+            })
+            .await
+        };
+        wait_for(&cluster, [0, 0]).await?;
+        cluster.kill_agent("a")?;
+        wait_for(&cluster, [1, 1]).await?;
+        // Scripts of earlier releases rely on the exit code 0 without the flag.
+        cluster.run_json("status")?;
+        cluster.run_json("rollout status text")?;
+        cluster.join_agent("b")?;
+        wait_for(&cluster, [0, 1]).await?;
+        assert_eq!(cluster.run_json("node remove a")?["state"], "removed");
+        wait_for(&cluster, [0, 0]).await?;
+        cluster.clean_up();
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn the_example_deploys_changes_and_undoes_bad_ones() -> anyhow::Result<()> {
         let cluster = Cluster::start(Options::minimal()).await?;
         let history = || {
@@ -206,76 +276,6 @@ mod long {
         cluster.clean_up();
         Ok(())
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn rollouts_report_json_and_repeats_keep_the_history() -> anyhow::Result<()> {
-    let cluster = Cluster::start(Options::minimal()).await?;
-    let run = |line: &str| cluster.run_json(line);
-    let [one, two] = ["one", "two"].map(|text| check_out(&cluster, text, text, ""));
-    let (one, two) = (one?, two?);
-    let first = run(&format!("deploy {one}"))?;
-    let expected = json!({
-        "pipeline": "text", "revision": first["revision"], "changed": true, "outcome": "serving",
-        "replaced": null, "reason": null, "routes": ["/text"], "models": [],
-    });
-    assert_eq!(first, expected);
-    assert_eq!(run(&format!("deploy {two}"))?["replaced"], first["revision"]);
-    for _ in 0..5 {
-        run(&format!("deploy {two}"))?;
-        run("rollout restart text")?;
-    }
-    run("rollback text")?;
-    assert_eq!(run(&format!("deploy {two} --if-changed"))?["changed"], false);
-    run(&format!("rollback text {}", first["revision"]))?;
-    assert_eq!(run(&format!("deploy {one} --if-changed"))?["changed"], false);
-
-    let scaled = run("scale text only=2")?;
-    assert_eq!(
-        scaled["stages"],
-        json!([{"name": "only", "replicas": 2, "ready": 2}])
-    );
-    let plan = run(&format!("plan -f {one}"))?;
-    assert_eq!(plan["changed"], true);
-    assert_eq!(plan["changes"], json!(["~ stages.only.replicas: 2 -> 1"]));
-
-    let settings = "rollout:\n  min_healthy_time: 0s\n  canary: {replicas: 1, weight: 10%}\n";
-    let deploy_canary = format!("deploy {}", check_out(&cluster, "canary", "three", settings)?);
-    let canary = run(&deploy_canary)?;
-    assert_eq!(canary["outcome"], "canary");
-    assert_eq!(run("rollout set-weight text 20%")?["weight"], 20);
-    assert_eq!(run("rollout abort text")?["revision"], canary["revision"]);
-    run(&deploy_canary)?;
-    assert_eq!(run("rollout promote text")?["outcome"], "serving");
-    cluster.clean_up();
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn exit_codes_show_the_health_of_pipelines_and_nodes() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(Options::minimal()).await?;
-    deploy(&cluster, &check_out(&cluster, "one", "one", "")?)?;
-    let wait_for = async |cluster: &Cluster, expected: [i32; 2]| {
-        // Replicas move after the default `--node-grace` of 30 s.
-        eventually(&format!("exit codes {expected:?}"), 2 * TIMEOUT, || async {
-            let code = |args: &[&str]| cluster.mosectl(args).ok()?.status.code();
-            let pipeline = code(&["rollout", "status", "text", "--exit-code"])?;
-            ([pipeline, code(&["status", "--exit-code"])?] == expected).then_some(())
-        })
-        .await
-    };
-    wait_for(&cluster, [0, 0]).await?;
-    cluster.kill_agent("a")?;
-    wait_for(&cluster, [1, 1]).await?;
-    // Scripts of earlier releases rely on the exit code 0 without the flag.
-    cluster.run_json("status")?;
-    cluster.run_json("rollout status text")?;
-    cluster.join_agent("b")?;
-    wait_for(&cluster, [0, 1]).await?;
-    assert_eq!(cluster.run_json("node remove a")?["state"], "removed");
-    wait_for(&cluster, [0, 0]).await?;
-    cluster.clean_up();
-    Ok(())
 }
 
 /// Waits until `cluster status --exit-code` has this exit code, and its JSON agrees.

@@ -178,6 +178,34 @@ mod long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn requests_do_not_wait_for_the_disk_during_a_deployment() -> anyhow::Result<()> {
+        let cluster = Cluster::start(Options::minimal()).await?;
+        cluster.wait_for_nodes(1, TIMEOUT).await?;
+        let mut traces = Vec::new();
+        for process in [&cluster.agents["a"], &cluster.gateways[0]] {
+            match RequestThreadTrace::attach(process, cluster.dir()).await {
+                Ok(trace) => traces.push(trace),
+                Err(error) => {
+                    crate::skip::skip(&format!("{error:#}"));
+                    return Ok(());
+                }
+            }
+        }
+        let dir = cluster.dir().join("service");
+        write_service(&dir, "one")?;
+        create_wheel(&dir)?;
+        let requirements = "requirements: [--no-index, ./required_thing-1.0-py3-none-any.whl]\n";
+        cluster.deploy(&manifest(&dir, 1, requirements))?;
+        restart_workers(&cluster).await?;
+        assert_eq!(wait_for_text(&cluster.client(0), "ONE").await?["value"], 42);
+        for trace in traces {
+            assert_eq!(trace.changes_below(cluster.dir()), [""; 0]);
+        }
+        cluster.clean_up();
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn requirements_are_installed_or_the_revision_fails() -> anyhow::Result<()> {
         let cluster = Cluster::start(Options::minimal()).await?;
         let dir = cluster.dir().join("service");
@@ -250,32 +278,4 @@ mod long {
         cluster.clean_up();
         Ok(())
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn requests_do_not_wait_for_the_disk_during_a_deployment() -> anyhow::Result<()> {
-    let cluster = Cluster::start(Options::minimal()).await?;
-    cluster.wait_for_nodes(1, TIMEOUT).await?;
-    let mut traces = Vec::new();
-    for process in [&cluster.agents["a"], &cluster.gateways[0]] {
-        match RequestThreadTrace::attach(process, cluster.dir()).await {
-            Ok(trace) => traces.push(trace),
-            Err(error) => {
-                crate::skip::skip(&format!("{error:#}"));
-                return Ok(());
-            }
-        }
-    }
-    let dir = cluster.dir().join("service");
-    write_service(&dir, "one")?;
-    create_wheel(&dir)?;
-    let requirements = "requirements: [--no-index, ./required_thing-1.0-py3-none-any.whl]\n";
-    cluster.deploy(&manifest(&dir, 1, requirements))?;
-    restart_workers(&cluster).await?;
-    assert_eq!(wait_for_text(&cluster.client(0), "ONE").await?["value"], 42);
-    for trace in traces {
-        assert_eq!(trace.changes_below(cluster.dir()), [""; 0]);
-    }
-    cluster.clean_up();
-    Ok(())
 }

@@ -84,84 +84,6 @@ async fn send_at_rate(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_overloaded_key_keeps_its_rate_with_and_without_the_control_plane() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(Options::minimal().with_gateways(2)).await?;
-    let manifest = format!(
-        "pipeline: echo\nsource: {}\nkeys: required\ntimeout: 20s\nstages:\n  - {{name: echo, worker: \"echo:Echo\"}}\n",
-        services().display()
-    );
-    cluster.deploy(&manifest)?;
-    let greedy = create_key(&cluster, &format!("--name greedy --rate {RATE}/s"))?;
-    let good = create_key(
-        &cluster,
-        "--name good --rate 6000/min --parallel 400 --expires 90d",
-    )?;
-    let deleted = create_key(&cluster, "--name deleted")?;
-    wait_for_status(&cluster, &deleted, 200, TIMEOUT).await?;
-    cluster.run_mosectl(&["key", "delete", "deleted"])?;
-    wait_for_status(&cluster, &deleted, 401, CHANGE_TIMEOUT).await?;
-    for gateway in 0..2 {
-        cluster.client(gateway).wait_for_metrics(&[TWO_SHARES]).await?;
-    }
-
-    let (greedy_counts, good_counts) = (Arc::<Counts>::default(), Arc::<Counts>::default());
-    let (stop, mut senders) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
-    let started = Instant::now();
-    for gateway in 0..2 {
-        for (key, rate, counts) in [(&greedy, 3 * RATE / 2, &greedy_counts), (&good, 10, &good_counts)] {
-            let client = cluster.client(gateway);
-            senders.spawn(send_at_rate(
-                client,
-                key.clone(),
-                rate,
-                counts.clone(),
-                stop.clone(),
-            ));
-        }
-    }
-    // Each phase lasts until the key has been accepted for three seconds of its rate. The tolerance must hold at its end.
-    let run_phase = async |name: &str| {
-        let before = greedy_counts.get().0;
-        wait_until(name, TIMEOUT, || greedy_counts.get().0 >= before + 3 * RATE).await?;
-        let ((accepted, limited), seconds) = (greedy_counts.get(), started.elapsed().as_secs_f64());
-        eprintln!("{name}: {accepted} accepted and {limited} limited after {seconds:.2} s");
-        assert!(f64::from(accepted) <= f64::from(RATE) * (seconds + 1.0), "{name}");
-        anyhow::Ok(())
-    };
-    run_phase("with the control plane").await?;
-    cluster.kill_member(1)?;
-    run_phase("without the control plane").await?;
-    cluster.start_member(1)?;
-    cluster.wait_for_leader(TIMEOUT).await?;
-    run_phase("with a new leader").await?;
-    stop.store(true, Ordering::Relaxed);
-    senders
-        .join_all()
-        .await
-        .into_iter()
-        .collect::<anyhow::Result<()>>()?;
-    // A third of the requests is within the rate. Fewer are accepted if a busy machine delays them.
-    let (accepted, limited) = greedy_counts.get();
-    assert!(
-        (accepted..5 * accepted).contains(&limited),
-        "{accepted} accepted, {limited} limited"
-    );
-    let (accepted, limited) = good_counts.get();
-    eprintln!("the other key: {accepted} accepted and {limited} limited");
-    assert!(accepted > 0 && limited == 0);
-
-    // A gateway that restarts without the control plane still has the keys and its share.
-    cluster.kill_member(1)?;
-    cluster.restart_gateway(0).await?;
-    wait_for_status(&cluster, &good, 200, TIMEOUT).await?;
-    assert_eq!(post(&cluster.client(0), &deleted).await?.status, 401);
-    assert_eq!(cluster.client(0).post("/inference", "{}").await?.status, 401);
-    cluster.client(0).wait_for_metrics(&[TWO_SHARES]).await?;
-    cluster.clean_up();
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn keys_protect_a_script_and_survive_a_restore() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(Options::minimal().with_gateways(2)).await?;
     let script = services().join("headers.py").to_string_lossy().into_owned();
@@ -214,4 +136,86 @@ async fn keys_protect_a_script_and_survive_a_restore() -> anyhow::Result<()> {
     wait_for_status(&cluster, "unknown", 200, TIMEOUT).await?;
     cluster.clean_up();
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_overloaded_key_keeps_its_rate_with_and_without_the_control_plane() -> anyhow::Result<()> {
+        let mut cluster = Cluster::start(Options::minimal().with_gateways(2)).await?;
+        let manifest = format!(
+            "pipeline: echo\nsource: {}\nkeys: required\ntimeout: 20s\nstages:\n  - {{name: echo, worker: \"echo:Echo\"}}\n",
+            services().display()
+        );
+        cluster.deploy(&manifest)?;
+        let greedy = create_key(&cluster, &format!("--name greedy --rate {RATE}/s"))?;
+        let good = create_key(
+            &cluster,
+            "--name good --rate 6000/min --parallel 400 --expires 90d",
+        )?;
+        let deleted = create_key(&cluster, "--name deleted")?;
+        wait_for_status(&cluster, &deleted, 200, TIMEOUT).await?;
+        cluster.run_mosectl(&["key", "delete", "deleted"])?;
+        wait_for_status(&cluster, &deleted, 401, CHANGE_TIMEOUT).await?;
+        for gateway in 0..2 {
+            cluster.client(gateway).wait_for_metrics(&[TWO_SHARES]).await?;
+        }
+
+        let (greedy_counts, good_counts) = (Arc::<Counts>::default(), Arc::<Counts>::default());
+        let (stop, mut senders) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
+        let started = Instant::now();
+        for gateway in 0..2 {
+            for (key, rate, counts) in [(&greedy, 3 * RATE / 2, &greedy_counts), (&good, 10, &good_counts)] {
+                let client = cluster.client(gateway);
+                senders.spawn(send_at_rate(
+                    client,
+                    key.clone(),
+                    rate,
+                    counts.clone(),
+                    stop.clone(),
+                ));
+            }
+        }
+        // Each phase lasts until the key has been accepted for three seconds of its rate. The tolerance must hold at its end.
+        let run_phase = async |name: &str| {
+            let before = greedy_counts.get().0;
+            wait_until(name, TIMEOUT, || greedy_counts.get().0 >= before + 3 * RATE).await?;
+            let ((accepted, limited), seconds) = (greedy_counts.get(), started.elapsed().as_secs_f64());
+            eprintln!("{name}: {accepted} accepted and {limited} limited after {seconds:.2} s");
+            assert!(f64::from(accepted) <= f64::from(RATE) * (seconds + 1.0), "{name}");
+            anyhow::Ok(())
+        };
+        run_phase("with the control plane").await?;
+        cluster.kill_member(1)?;
+        run_phase("without the control plane").await?;
+        cluster.start_member(1)?;
+        cluster.wait_for_leader(TIMEOUT).await?;
+        run_phase("with a new leader").await?;
+        stop.store(true, Ordering::Relaxed);
+        senders
+            .join_all()
+            .await
+            .into_iter()
+            .collect::<anyhow::Result<()>>()?;
+        // A third of the requests is within the rate. Fewer are accepted if a busy machine delays them.
+        let (accepted, limited) = greedy_counts.get();
+        assert!(
+            (accepted..5 * accepted).contains(&limited),
+            "{accepted} accepted, {limited} limited"
+        );
+        let (accepted, limited) = good_counts.get();
+        eprintln!("the other key: {accepted} accepted and {limited} limited");
+        assert!(accepted > 0 && limited == 0);
+
+        // A gateway that restarts without the control plane still has the keys and its share.
+        cluster.kill_member(1)?;
+        cluster.restart_gateway(0).await?;
+        wait_for_status(&cluster, &good, 200, TIMEOUT).await?;
+        assert_eq!(post(&cluster.client(0), &deleted).await?.status, 401);
+        assert_eq!(cluster.client(0).post("/inference", "{}").await?.status, 401);
+        cluster.client(0).wait_for_metrics(&[TWO_SHARES]).await?;
+        cluster.clean_up();
+        Ok(())
+    }
 }

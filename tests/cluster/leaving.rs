@@ -58,6 +58,42 @@ mod long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_is_removed_even_if_its_replicas_cannot_move_or_its_agent_is_killed() -> anyhow::Result<()>
+    {
+        let mut cluster = start_cluster(1, "--leave-on-stop=4s").await?;
+        cluster.agents["pod-a"].signal(Signal::TERM)?;
+        let log = wait_for_exit(&mut cluster, "pod-a").await?;
+        assert_contains(
+            &log,
+            &[
+                "--leave-on-stop has expired after 4s",
+                "the node has left the cluster",
+            ],
+        );
+        wait_for_nodes(&cluster, &[]).await?;
+
+        cluster.start_agent("pod-b")?;
+        cluster.client(0).post_until(200, "/gated", "{}", TIMEOUT).await?;
+        begin_to_leave(&cluster, "pod-b").await?;
+        cluster.kill_agent("pod-b")?;
+        cluster.start_agent("pod-a")?;
+        wait_for_nodes(&cluster, &["pod-a"]).await?;
+        cluster.clean_up();
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_agent_does_not_wait_for_a_stopped_control_plane() -> anyhow::Result<()> {
+        let mut cluster = start_cluster(1, "--leave-on-stop=1h").await?;
+        cluster.kill_member(1)?;
+        cluster.agents["pod-a"].signal(Signal::TERM)?;
+        let log = wait_for_exit(&mut cluster, "pod-a").await?;
+        assert_contains(&log, &["because the control plane is unavailable"]);
+        cluster.clean_up();
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn agents_replace_each_other_without_a_failed_request() -> anyhow::Result<()> {
         let mut cluster = start_cluster(3, "--leave-on-stop=2m").await?;
         let load = cluster.client(0).start_load("/gated", 4);
@@ -105,30 +141,6 @@ mod long {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_is_removed_even_if_its_replicas_cannot_move_or_its_agent_is_killed() -> anyhow::Result<()> {
-    let mut cluster = start_cluster(1, "--leave-on-stop=4s").await?;
-    cluster.agents["pod-a"].signal(Signal::TERM)?;
-    let log = wait_for_exit(&mut cluster, "pod-a").await?;
-    assert_contains(
-        &log,
-        &[
-            "--leave-on-stop has expired after 4s",
-            "the node has left the cluster",
-        ],
-    );
-    wait_for_nodes(&cluster, &[]).await?;
-
-    cluster.start_agent("pod-b")?;
-    cluster.client(0).post_until(200, "/gated", "{}", TIMEOUT).await?;
-    begin_to_leave(&cluster, "pod-b").await?;
-    cluster.kill_agent("pod-b")?;
-    cluster.start_agent("pod-a")?;
-    wait_for_nodes(&cluster, &["pod-a"]).await?;
-    cluster.clean_up();
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_new_certificate_authority_locks_out_only_hosts_that_have_left() -> anyhow::Result<()> {
     let mut cluster = start_cluster(1, "--leave-on-stop=2m").await?;
     cluster.start_agent("pod-b")?;
@@ -155,17 +167,6 @@ async fn a_new_certificate_authority_locks_out_only_hosts_that_have_left() -> an
     cluster.run("revoke gateway/edge-1")?;
     cluster.run_mosectl(&["ca", "rotate", "--finish"])?;
     cluster.client(0).post_until(200, "/gated", "{}", TIMEOUT).await?;
-    cluster.clean_up();
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_agent_does_not_wait_for_a_stopped_control_plane() -> anyhow::Result<()> {
-    let mut cluster = start_cluster(1, "--leave-on-stop=1h").await?;
-    cluster.kill_member(1)?;
-    cluster.agents["pod-a"].signal(Signal::TERM)?;
-    let log = wait_for_exit(&mut cluster, "pod-a").await?;
-    assert_contains(&log, &["because the control plane is unavailable"]);
     cluster.clean_up();
     Ok(())
 }

@@ -39,73 +39,77 @@ fn ready_workers(cluster: &Cluster) -> anyhow::Result<BTreeSet<u32>> {
     Ok(ready_workers.filter_map(|worker| worker.pid).collect())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn empty_control_plane_stops_no_worker_and_takes_over_after_cluster_accept() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(Options::one_member().with_gateways(2)).await?;
-    cluster.deploy(&manifest(0))?;
-    let client = cluster.client(0);
-    let last_revision = cluster.newest_revision("revised")?;
-    let workers = ready_workers(&cluster)?;
-    assert_eq!(workers.len(), 2);
-    let load = client.start_load("/revised", 8);
-    load.wait_for_requests(48, TIMEOUT).await?;
+mod long {
+    use super::*;
 
-    cluster.kill_member_and_delete_data(1)?;
-    cluster.start_member(1)?;
-    let restarted = Instant::now();
-    let status = eventually("the status explains the problem", TIMEOUT, || async {
-        let text = cluster.run_mosectl(&["status"]).ok()?;
-        let parts = [
-            "agent/a, agent/b, gateway/gateway-0, gateway/gateway-1",
-            "running pipelines: revised",
-            "`mosectl cluster accept`",
-        ];
-        parts.iter().all(|part| text.contains(part)).then_some(text)
-    })
-    .await?;
-    eprintln!("{status}");
-    let file = cluster.dir().join("pipeline.yaml");
-    let deploy = cluster.mosectl(&["deploy", &file.to_string_lossy()])?;
-    let error = String::from_utf8_lossy(&deploy.stderr).into_owned();
-    assert!(error.contains("run `mosectl cluster accept` first"), "{error}");
-    // A restarted gateway uses the topology on its disk.
-    cluster.restart_gateway(1).await?;
-    wait_until_served_by(&cluster.client(1), "r0").await?;
-    wait_until("the outage lasts long enough", outage_duration() * 2, || {
-        restarted.elapsed() > outage_duration()
-    })
-    .await?;
+    #[tokio::test(flavor = "multi_thread")]
+    async fn empty_control_plane_stops_no_worker_and_takes_over_after_cluster_accept() -> anyhow::Result<()> {
+        let mut cluster = Cluster::start(Options::one_member().with_gateways(2)).await?;
+        cluster.deploy(&manifest(0))?;
+        let client = cluster.client(0);
+        let last_revision = cluster.newest_revision("revised")?;
+        let workers = ready_workers(&cluster)?;
+        assert_eq!(workers.len(), 2);
+        let load = client.start_load("/revised", 8);
+        load.wait_for_requests(48, TIMEOUT).await?;
 
-    let accepted = cluster.run_mosectl(&["cluster", "accept"])?;
-    assert!(accepted.contains("running pipelines: revised"), "{accepted}");
-    cluster
-        .wait_for_status("the control plane has the running pipelines", TIMEOUT, |status| {
-            status.is_ready("revised", "slow", 2)
+        cluster.kill_member_and_delete_data(1)?;
+        cluster.start_member(1)?;
+        let restarted = Instant::now();
+        let status = eventually("the status explains the problem", TIMEOUT, || async {
+            let text = cluster.run_mosectl(&["status"]).ok()?;
+            let parts = [
+                "agent/a, agent/b, gateway/gateway-0, gateway/gateway-1",
+                "running pipelines: revised",
+                "`mosectl cluster accept`",
+            ];
+            parts.iter().all(|part| text.contains(part)).then_some(text)
         })
         .await?;
-    assert_eq!(
-        ready_workers(&cluster)?,
-        workers,
-        "the same worker processes should still be running"
-    );
-    eventually("all processes follow the new history", TIMEOUT, || async {
-        let accepted = cluster.run_mosectl(&["cluster", "accept"]).ok()?;
-        accepted.starts_with("nothing to accept").then_some(())
-    })
-    .await?;
-    load.wait_for_requests(48, TIMEOUT).await?;
-    assert_eq!(
-        ready_workers(&cluster)?,
-        workers,
-        "no worker should restart after the history was accepted"
-    );
-    assert!(cluster.run_mosectl(&["audit"])?.contains("replace history"));
+        eprintln!("{status}");
+        let file = cluster.dir().join("pipeline.yaml");
+        let deploy = cluster.mosectl(&["deploy", &file.to_string_lossy()])?;
+        let error = String::from_utf8_lossy(&deploy.stderr).into_owned();
+        assert!(error.contains("run `mosectl cluster accept` first"), "{error}");
+        // A restarted gateway uses the topology on its disk.
+        cluster.restart_gateway(1).await?;
+        wait_until_served_by(&cluster.client(1), "r0").await?;
+        wait_until("the outage lasts long enough", outage_duration() * 2, || {
+            restarted.elapsed() > outage_duration()
+        })
+        .await?;
 
-    cluster.deploy(&manifest(1))?;
-    wait_until_served_by(&client, "r1").await?;
-    assert!(cluster.newest_revision("revised")? > last_revision);
-    load.wait_for_requests(48, TIMEOUT).await?;
-    load.stop_and_expect_success().await;
-    cluster.clean_up();
-    Ok(())
+        let accepted = cluster.run_mosectl(&["cluster", "accept"])?;
+        assert!(accepted.contains("running pipelines: revised"), "{accepted}");
+        cluster
+            .wait_for_status("the control plane has the running pipelines", TIMEOUT, |status| {
+                status.is_ready("revised", "slow", 2)
+            })
+            .await?;
+        assert_eq!(
+            ready_workers(&cluster)?,
+            workers,
+            "the same worker processes should still be running"
+        );
+        eventually("all processes follow the new history", TIMEOUT, || async {
+            let accepted = cluster.run_mosectl(&["cluster", "accept"]).ok()?;
+            accepted.starts_with("nothing to accept").then_some(())
+        })
+        .await?;
+        load.wait_for_requests(48, TIMEOUT).await?;
+        assert_eq!(
+            ready_workers(&cluster)?,
+            workers,
+            "no worker should restart after the history was accepted"
+        );
+        assert!(cluster.run_mosectl(&["audit"])?.contains("replace history"));
+
+        cluster.deploy(&manifest(1))?;
+        wait_until_served_by(&client, "r1").await?;
+        assert!(cluster.newest_revision("revised")? > last_revision);
+        load.wait_for_requests(48, TIMEOUT).await?;
+        load.stop_and_expect_success().await;
+        cluster.clean_up();
+        Ok(())
+    }
 }

@@ -31,35 +31,6 @@ async fn read_rest(mut events: EventReader) -> anyhow::Result<Vec<String>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_outlasts_pauses_while_other_requests_move() -> anyhow::Result<()> {
-    let cluster = Cluster::start(Options::one_member()).await?;
-    let stages = "stages: [{name: only, worker: \"pair:First\", replicas: 2, spread: {by: node}}]\n";
-    cluster.deploy(&service_manifest("short", stages))?;
-    let (events, client) = (open_stream(&cluster).await?, cluster.client(0));
-
-    cluster.agents["a"].signal(Signal::STOP)?;
-    let (moved, ()) = tokio::join!(
-        timeout(PAUSE, client.expect_success("/short", 8, 16)),
-        sleep(PAUSE)
-    );
-    cluster.agents["a"].signal(Signal::CONT)?;
-    moved?;
-    cluster.gateways[0]
-        .wait_for_log("node responds again", "node")
-        .await?;
-
-    cluster.gateways[0].signal(Signal::STOP)?;
-    sleep(PAUSE).await;
-    cluster.gateways[0].signal(Signal::CONT)?;
-    std::fs::write(cluster.path("end"), "")?;
-    assert_eq!(read_rest(events).await?, ["data: last"]);
-    let body = serde_json::to_string(&cluster.path("end"))?;
-    assert_eq!(client.post("/parts", body).await?.status, 200);
-    cluster.clean_up();
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_stream_outlasts_new_source_ports_of_its_gateway() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(Options::minimal().with_agents(&[])).await?;
     let nat = Relay::bind().await?;
@@ -166,4 +137,37 @@ async fn no_stream_or_request_fails_if_a_process_or_the_network_pauses() -> anyh
     load.stop_and_expect_success().await;
     cluster.clean_up();
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_stream_outlasts_pauses_while_other_requests_move() -> anyhow::Result<()> {
+        let cluster = Cluster::start(Options::one_member()).await?;
+        let stages = "stages: [{name: only, worker: \"pair:First\", replicas: 2, spread: {by: node}}]\n";
+        cluster.deploy(&service_manifest("short", stages))?;
+        let (events, client) = (open_stream(&cluster).await?, cluster.client(0));
+
+        cluster.agents["a"].signal(Signal::STOP)?;
+        let (moved, ()) = tokio::join!(
+            timeout(PAUSE, client.expect_success("/short", 8, 16)),
+            sleep(PAUSE)
+        );
+        cluster.agents["a"].signal(Signal::CONT)?;
+        moved?;
+        cluster.gateways[0]
+            .wait_for_log("node responds again", "node")
+            .await?;
+
+        cluster.gateways[0].signal(Signal::STOP)?;
+        sleep(PAUSE).await;
+        cluster.gateways[0].signal(Signal::CONT)?;
+        std::fs::write(cluster.path("end"), "")?;
+        assert_eq!(read_rest(events).await?, ["data: last"]);
+        let body = serde_json::to_string(&cluster.path("end"))?;
+        assert_eq!(client.post("/parts", body).await?.status, 200);
+        cluster.clean_up();
+        Ok(())
+    }
 }

@@ -169,6 +169,39 @@ mod long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn deploy_command_does_not_wait_for_requests_to_a_canary() -> anyhow::Result<()> {
+        let cluster = Cluster::start(Options::minimal()).await?;
+        cluster.deploy(&fast_update("r0", "{}").manifest())?;
+        let rollout = "{canary: {weight: 50%, auto_promote: true}, min_healthy_time: 1s, thresholds: {max_error_rate: 1%, min_requests: 20}}";
+        let file = cluster.write_manifest(&fast_update("r1", rollout).manifest())?;
+        let output = cluster.run_mosectl(&["deploy", &file])?;
+        assert_contains(
+            &output,
+            &[
+                "is a healthy canary with 50% of the requests\n",
+                "promoted automatically after 20 requests (0 so far), if at most 1% of them fail\n",
+            ],
+        );
+        let client = cluster.client(0);
+        client.expect_success("/revised", 8, 60).await;
+        eventually(
+            "the canary is promoted after enough requests",
+            TIMEOUT,
+            || async {
+                for _ in 0..20 {
+                    if ClusterUnderLoad::serving_revision(&client, &[]).await.ok()? != "r1" {
+                        return None;
+                    }
+                }
+                Some(())
+            },
+        )
+        .await?;
+        cluster.clean_up();
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn no_request_fails_during_pipeline_operations() -> anyhow::Result<()> {
         let cluster = ClusterUnderLoad::start().await?;
 
@@ -261,37 +294,4 @@ mod long {
         eprintln!("all {requests} requests succeeded");
         Ok(())
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn deploy_command_does_not_wait_for_requests_to_a_canary() -> anyhow::Result<()> {
-    let cluster = Cluster::start(Options::minimal()).await?;
-    cluster.deploy(&fast_update("r0", "{}").manifest())?;
-    let rollout = "{canary: {weight: 50%, auto_promote: true}, min_healthy_time: 1s, thresholds: {max_error_rate: 1%, min_requests: 20}}";
-    let file = cluster.write_manifest(&fast_update("r1", rollout).manifest())?;
-    let output = cluster.run_mosectl(&["deploy", &file])?;
-    assert_contains(
-        &output,
-        &[
-            "is a healthy canary with 50% of the requests\n",
-            "promoted automatically after 20 requests (0 so far), if at most 1% of them fail\n",
-        ],
-    );
-    let client = cluster.client(0);
-    client.expect_success("/revised", 8, 60).await;
-    eventually(
-        "the canary is promoted after enough requests",
-        TIMEOUT,
-        || async {
-            for _ in 0..20 {
-                if ClusterUnderLoad::serving_revision(&client, &[]).await.ok()? != "r1" {
-                    return None;
-                }
-            }
-            Some(())
-        },
-    )
-    .await?;
-    cluster.clean_up();
-    Ok(())
 }

@@ -140,71 +140,6 @@ async fn requests_are_rejected_if_no_replica_is_reachable() -> anyhow::Result<()
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_that_reaches_no_node_blocks_no_rollout() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(Options::minimal().with_gateways(2).with_agents(&[])).await?;
-    let firewall = Relay::bind().await?;
-    cluster.set_advertised_address("a", Some(&firewall.address));
-    cluster.join_agent("a")?;
-    firewall.translate_to(cluster.agent_address("a").parse()?);
-    cluster.wait_for_nodes(1, TIMEOUT).await?;
-    cluster.deploy(&manifest("pair", "replicas: 1", "replicas: 1"))?;
-    let status = cluster
-        .wait_for_status("one gateway is cut off", TIMEOUT, |status| {
-            status.unreachable_nodes().len() == 1
-        })
-        .await?;
-    let connected = usize::from(status.unreachable_nodes()[0].1 == "gateway/gateway-0");
-    let load = cluster.client(connected).start_load("/pair", 2);
-    cluster.deploy(&manifest("pair", "replicas: 2", "replicas: 1"))?;
-    let health = cluster.client(1 - connected).get("/healthz?route=/pair").await?;
-    assert_eq!(health.status, 503);
-    assert_contains(&health.text(), &["this gateway cannot reach node a"]);
-    load.wait_for_requests(10, TIMEOUT).await?;
-    load.stop_and_expect_success().await;
-    cluster.clean_up();
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_only_sends_loses_its_requests_and_then_its_replica() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(Options::minimal().with_agents(&["b"])).await?;
-    let firewall = Relay::bind().await?;
-    cluster.set_advertised_address("a", Some(&firewall.address));
-    cluster.join_agent("a")?;
-    firewall.forward_to(cluster.agent_address("a").parse()?);
-    cluster.wait_for_nodes(2, TIMEOUT).await?;
-    // The agent keeps sending heartbeats on its link for longer than this timeout.
-    let settings = "timeout: 10s\nstages: [{name: model, worker: 'pair:First', replicas: 2}]\n";
-    cluster.deploy(&service_manifest("p", settings))?;
-    let client = cluster.client(0);
-    let is_silent = || {
-        let log = cluster.gateways[0].log();
-        let last = |text| {
-            log.lines()
-                .rev()
-                .position(|line| line.contains(text) && line.contains(r#""node":"a""#))
-        };
-        last("node is silent").unwrap_or(usize::MAX) < last("node responds again").unwrap_or(usize::MAX)
-    };
-    for is_blocked in [true, false, true] {
-        firewall.set_inbound_blocked(is_blocked);
-        client.expect_success("/p", 8, 32).await;
-        wait_until("the gateway notices it", TIMEOUT, || is_silent() == is_blocked).await?;
-    }
-
-    let load = client.start_load("/p", 2);
-    cluster.deploy(&service_manifest("p", settings))?;
-    cluster
-        .wait_for_status("the model has left node a", TIMEOUT, |status| {
-            status.is_ready("p", "model", 2) && status.workers("p", "model").iter().all(|it| it.node == "b")
-        })
-        .await?;
-    load.stop_and_expect_success().await;
-    cluster.clean_up();
-    Ok(())
-}
-
 /// The stage that sends requests to the model, if it is not the first one.
 const EARLIER_STAGE: Option<&str> = Some("worker: 'pair:First'");
 const CALLER: Option<&str> = Some("worker: 'pair_caller:Caller', calls: {callee: model}");
@@ -269,18 +204,84 @@ async fn an_update_fails_no_request() -> anyhow::Result<()> {
     change_beside_unreachable_node(None, Change::Update).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_drain_of_a_later_stage_fails_no_request() -> anyhow::Result<()> {
-    change_beside_unreachable_node(EARLIER_STAGE, Change::Drain).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_start_of_a_callee_fails_no_request() -> anyhow::Result<()> {
-    change_beside_unreachable_node(CALLER, Change::Start).await
-}
-
 mod long {
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_gateway_that_reaches_no_node_blocks_no_rollout() -> anyhow::Result<()> {
+        let mut cluster = Cluster::start(Options::minimal().with_gateways(2).with_agents(&[])).await?;
+        let firewall = Relay::bind().await?;
+        cluster.set_advertised_address("a", Some(&firewall.address));
+        cluster.join_agent("a")?;
+        firewall.translate_to(cluster.agent_address("a").parse()?);
+        cluster.wait_for_nodes(1, TIMEOUT).await?;
+        cluster.deploy(&manifest("pair", "replicas: 1", "replicas: 1"))?;
+        let status = cluster
+            .wait_for_status("one gateway is cut off", TIMEOUT, |status| {
+                status.unreachable_nodes().len() == 1
+            })
+            .await?;
+        let connected = usize::from(status.unreachable_nodes()[0].1 == "gateway/gateway-0");
+        let load = cluster.client(connected).start_load("/pair", 2);
+        cluster.deploy(&manifest("pair", "replicas: 2", "replicas: 1"))?;
+        let health = cluster.client(1 - connected).get("/healthz?route=/pair").await?;
+        assert_eq!(health.status, 503);
+        assert_contains(&health.text(), &["this gateway cannot reach node a"]);
+        load.wait_for_requests(10, TIMEOUT).await?;
+        load.stop_and_expect_success().await;
+        cluster.clean_up();
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_drain_of_a_later_stage_fails_no_request() -> anyhow::Result<()> {
+        change_beside_unreachable_node(EARLIER_STAGE, Change::Drain).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_start_of_a_callee_fails_no_request() -> anyhow::Result<()> {
+        change_beside_unreachable_node(CALLER, Change::Start).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_that_only_sends_loses_its_requests_and_then_its_replica() -> anyhow::Result<()> {
+        let mut cluster = Cluster::start(Options::minimal().with_agents(&["b"])).await?;
+        let firewall = Relay::bind().await?;
+        cluster.set_advertised_address("a", Some(&firewall.address));
+        cluster.join_agent("a")?;
+        firewall.forward_to(cluster.agent_address("a").parse()?);
+        cluster.wait_for_nodes(2, TIMEOUT).await?;
+        // The agent keeps sending heartbeats on its link for longer than this timeout.
+        let settings = "timeout: 10s\nstages: [{name: model, worker: 'pair:First', replicas: 2}]\n";
+        cluster.deploy(&service_manifest("p", settings))?;
+        let client = cluster.client(0);
+        let is_silent = || {
+            let log = cluster.gateways[0].log();
+            let last = |text| {
+                log.lines()
+                    .rev()
+                    .position(|line| line.contains(text) && line.contains(r#""node":"a""#))
+            };
+            last("node is silent").unwrap_or(usize::MAX) < last("node responds again").unwrap_or(usize::MAX)
+        };
+        for is_blocked in [true, false, true] {
+            firewall.set_inbound_blocked(is_blocked);
+            client.expect_success("/p", 8, 32).await;
+            wait_until("the gateway notices it", TIMEOUT, || is_silent() == is_blocked).await?;
+        }
+
+        let load = client.start_load("/p", 2);
+        cluster.deploy(&service_manifest("p", settings))?;
+        cluster
+            .wait_for_status("the model has left node a", TIMEOUT, |status| {
+                status.is_ready("p", "model", 2)
+                    && status.workers("p", "model").iter().all(|it| it.node == "b")
+            })
+            .await?;
+        load.stop_and_expect_success().await;
+        cluster.clean_up();
+        Ok(())
+    }
 
     async fn make_each_change(sender: Option<&str>) -> anyhow::Result<()> {
         for change in [Change::Update, Change::Drain, Change::Scale, Change::Start] {

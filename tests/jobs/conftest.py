@@ -1,4 +1,4 @@
-"""Runs each test that asks for a store once with SQLite and once with PostgreSQL."""
+"""Runs each test that asks for a store with SQLite, and in the long form also with PostgreSQL."""
 
 from collections.abc import Iterator
 
@@ -6,7 +6,7 @@ import pytest
 from kit.postgres import Postgres
 
 pytest.register_assert_rewrite("jobs.failures.rig")
-STORES = ["sqlite", "postgres"]
+STORES = ["sqlite", pytest.param("postgres", marks=pytest.mark.long)]
 
 
 @pytest.fixture(scope="session")

@@ -2,6 +2,7 @@
 
 import ctypes
 import importlib.resources
+import os
 import re
 import shutil
 import subprocess
@@ -61,7 +62,9 @@ def symbols(extension: Path, *options: str) -> set[str]:
 
 
 def test_the_workspace_and_its_tests_compile_without_warnings() -> None:
-    output = run("cargo", "check", "--workspace", "--all-targets", "--locked", "--keep-going", "--quiet")
+    package = os.environ.get("MOSEC_TEST_PACKAGE")
+    scope = f"--package={package}" if package else "--workspace"
+    output = run("cargo", "check", scope, "--all-targets", "--locked", "--keep-going", "--quiet")
     assert "warning" not in output, output
 
 

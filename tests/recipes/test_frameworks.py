@@ -36,6 +36,7 @@ def test_mlflow_scores_requests_and_files(cluster):
     assert "predictions" in (cluster.directory / "out.jsonl").read_text()
 
 
+@pytest.mark.long
 def test_bentoml_runs_ffmpeg_for_requests_tasks_and_the_playground(cluster, page):
     deploy(cluster, "BentoML", copy_app(cluster, "bento"))
     long, short = (write_silence(cluster.directory / f"{seconds}.wav", seconds) for seconds in (210, 3))
@@ -60,6 +61,7 @@ def test_bentoml_runs_ffmpeg_for_requests_tasks_and_the_playground(cluster, page
     page.find(".result", '"seconds": 3')
 
 
+@pytest.mark.long
 def test_gradio_keeps_the_state_of_browsers_and_clients(cluster, page):
     deploy(cluster, "Gradio", copy_app(cluster, "notes"))
     note = cluster.directory / "note.txt"

@@ -9,8 +9,14 @@ import pytest
 import scenario
 import teams
 from kit import call
-from release import Release
+from release import Release, releases
 from release_cluster import ReleaseCluster
+
+*EARLIER, NEWEST = releases()
+# For other copies of the state that `test_data_of_a_member` always opens for all releases.
+earlier_are_long = pytest.mark.parametrize(
+    "release", [NEWEST, *(pytest.param(each, marks=pytest.mark.long) for each in EARLIER)], ids=str
+)
 
 
 @pytest.fixture
@@ -89,6 +95,7 @@ def test_data_of_a_member(release: Release, cluster: ReleaseCluster):
 
 
 @pytest.mark.usefixtures("hub")
+@earlier_are_long
 def test_backup(release: Release, cluster: ReleaseCluster):
     expected = release.read("expected")["cluster"]
     archive.unpack(release, "backup", cluster)
@@ -97,6 +104,7 @@ def test_backup(release: Release, cluster: ReleaseCluster):
     assert_member_serves(cluster, expected, added_to_audit=1)
 
 
+@earlier_are_long
 def test_data_of_mosectl_up(release: Release, cluster: ReleaseCluster):
     expected = release.read("expected")["up"]
     archive.unpack(release, "up", cluster)

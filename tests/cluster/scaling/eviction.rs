@@ -51,6 +51,37 @@ mod long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_pipeline_is_unhealthy_while_its_gpu_is_taken_for_good() -> anyhow::Result<()> {
+        let cluster = Cluster::start(with_gpus(1, Options::minimal())).await?;
+        cluster.deploy(&manifest(&cluster, "p", "Model", "idle_timeout: 1h", "gpus: 1"))?;
+        let always = manifest(&cluster, "q", "Model", "", "gpus: 1");
+        let plan = cluster.run_json(&format!("plan -f {}", cluster.write_manifest(&always)?))?;
+        assert_contains(
+            &plan.to_string(),
+            &["pipeline p cannot start while this one runs"],
+        );
+        cluster.deploy(&always)?;
+        let client = cluster.client(0);
+        let has_status =
+            async |status| (client.get("/healthz?route=/p").await.ok()?.status == status).then_some(());
+        eventually("the route is unhealthy", TIMEOUT, || has_status(503)).await?;
+        assert_eq!(client.get("/healthz").await?.status, 200);
+        let error = cluster.run("rollout status p --exit-code").unwrap_err();
+        assert_contains(&error.to_string(), &["it cannot start", "has 0 of 1 GPUs free"]);
+        cluster.run("delete q")?;
+        eventually("the route is healthy", TIMEOUT, || has_status(200)).await?;
+        let drain = cluster.mosectl(&["node", "drain", "a"])?;
+        assert_contains(
+            &String::from_utf8_lossy(&drain.stderr),
+            &["warning: pipeline p is unavailable"],
+        );
+        cluster.run("node uncordon a")?;
+        expect_success(send(&client, "/p")).await?;
+        cluster.clean_up();
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn five_busy_pipelines_share_one_gpu() -> anyhow::Result<()> {
         take_turns(1, &["a", "b", "c", "d", "e"]).await
     }
@@ -103,37 +134,6 @@ async fn requests_wait_while_a_model_is_updated_on_its_only_gpu() -> anyhow::Res
     assert_contains(&error.to_string(), &["FileNotFoundError"]);
     load.wait_for_requests(20, TIMEOUT).await?;
     load.stop_and_expect_success().await;
-    cluster.clean_up();
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_pipeline_is_unhealthy_while_its_gpu_is_taken_for_good() -> anyhow::Result<()> {
-    let cluster = Cluster::start(with_gpus(1, Options::minimal())).await?;
-    cluster.deploy(&manifest(&cluster, "p", "Model", "idle_timeout: 1h", "gpus: 1"))?;
-    let always = manifest(&cluster, "q", "Model", "", "gpus: 1");
-    let plan = cluster.run_json(&format!("plan -f {}", cluster.write_manifest(&always)?))?;
-    assert_contains(
-        &plan.to_string(),
-        &["pipeline p cannot start while this one runs"],
-    );
-    cluster.deploy(&always)?;
-    let client = cluster.client(0);
-    let has_status =
-        async |status| (client.get("/healthz?route=/p").await.ok()?.status == status).then_some(());
-    eventually("the route is unhealthy", TIMEOUT, || has_status(503)).await?;
-    assert_eq!(client.get("/healthz").await?.status, 200);
-    let error = cluster.run("rollout status p --exit-code").unwrap_err();
-    assert_contains(&error.to_string(), &["it cannot start", "has 0 of 1 GPUs free"]);
-    cluster.run("delete q")?;
-    eventually("the route is healthy", TIMEOUT, || has_status(200)).await?;
-    let drain = cluster.mosectl(&["node", "drain", "a"])?;
-    assert_contains(
-        &String::from_utf8_lossy(&drain.stderr),
-        &["warning: pipeline p is unavailable"],
-    );
-    cluster.run("node uncordon a")?;
-    expect_success(send(&client, "/p")).await?;
     cluster.clean_up();
     Ok(())
 }

@@ -19,6 +19,39 @@ mod long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn without_a_control_plane_only_stopped_pipelines_are_unavailable() -> anyhow::Result<()> {
+        let mut cluster = Cluster::start(Options::minimal()).await?;
+        for (name, keys) in [
+            ("active", "idle_timeout: 1h"),
+            ("starting", "idle_timeout: 1s"),
+            ("stopped", "idle_timeout: 1s"),
+        ] {
+            cluster.deploy(&manifest(&cluster, name, "Model", keys, ""))?;
+        }
+        wait_for(&cluster, "starting", "stopped").await?;
+        wait_for(&cluster, "stopped", "stopped").await?;
+        set_file(&cluster, "loading", true)?;
+        let client = cluster.client(0);
+        let starting = send(&client, "/starting");
+        let has_process =
+            |status: &mosec_tests::Status| status.workers("starting", "s").iter().any(|it| it.pid.is_some());
+        cluster
+            .wait_for_status("the worker loads", TIMEOUT, has_process)
+            .await?;
+        cluster.kill_member(1)?;
+        set_file(&cluster, "loading", false)?;
+
+        let error = "pipeline stopped is stopped, and cannot start while the control plane is unavailable";
+        send(&client, "/stopped").await??.assert_is(503, error);
+        expect_success(starting).await?;
+        expect_success(send(&client, "/active")).await?;
+        cluster.start_member(1)?;
+        client.post_until(200, "/stopped", "{}", TIMEOUT).await?;
+        cluster.clean_up();
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn no_request_fails_at_random_times_around_stops() -> anyhow::Result<()> {
         let mut cluster = Cluster::start(Options::default().with_gateways(2)).await?;
         cluster.deploy(&format!("idle_timeout: 1s\n{}", pair_on_two_nodes()))?;
@@ -94,37 +127,4 @@ mod long {
         cluster.clean_up();
         Ok(())
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn without_a_control_plane_only_stopped_pipelines_are_unavailable() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(Options::minimal()).await?;
-    for (name, keys) in [
-        ("active", "idle_timeout: 1h"),
-        ("starting", "idle_timeout: 1s"),
-        ("stopped", "idle_timeout: 1s"),
-    ] {
-        cluster.deploy(&manifest(&cluster, name, "Model", keys, ""))?;
-    }
-    wait_for(&cluster, "starting", "stopped").await?;
-    wait_for(&cluster, "stopped", "stopped").await?;
-    set_file(&cluster, "loading", true)?;
-    let client = cluster.client(0);
-    let starting = send(&client, "/starting");
-    let has_process =
-        |status: &mosec_tests::Status| status.workers("starting", "s").iter().any(|it| it.pid.is_some());
-    cluster
-        .wait_for_status("the worker loads", TIMEOUT, has_process)
-        .await?;
-    cluster.kill_member(1)?;
-    set_file(&cluster, "loading", false)?;
-
-    let error = "pipeline stopped is stopped, and cannot start while the control plane is unavailable";
-    send(&client, "/stopped").await??.assert_is(503, error);
-    expect_success(starting).await?;
-    expect_success(send(&client, "/active")).await?;
-    cluster.start_member(1)?;
-    client.post_until(200, "/stopped", "{}", TIMEOUT).await?;
-    cluster.clean_up();
-    Ok(())
 }

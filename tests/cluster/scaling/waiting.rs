@@ -53,15 +53,6 @@ async fn take_turns(names: &[&str]) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pipelines_with_default_timeouts_take_turns_without_a_failed_request() -> anyhow::Result<()> {
-    take_turns(&["a", "b"]).await?;
-    if is_long() {
-        take_turns(&["a", "b", "c", "d", "e"]).await?;
-    }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn requests_wait_for_the_restart_of_the_only_worker_unless_it_fails() -> anyhow::Result<()> {
     let cluster = Cluster::start(Options::minimal()).await?;
     cluster.deploy(&manifest(&cluster, "p", "Model", "", "replicas: 1"))?;
@@ -86,4 +77,17 @@ async fn requests_wait_for_the_restart_of_the_only_worker_unless_it_fails() -> a
     before_deadline.await???.assert_is(503, "no ready replica");
     cluster.clean_up();
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn pipelines_with_default_timeouts_take_turns_without_a_failed_request() -> anyhow::Result<()> {
+        take_turns(&["a", "b"]).await?;
+        if is_long() {
+            take_turns(&["a", "b", "c", "d", "e"]).await?;
+        }
+        Ok(())
+    }
 }

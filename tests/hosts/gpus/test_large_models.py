@@ -69,6 +69,7 @@ def test_deploy_shows_the_phase_and_the_last_line_of_a_start(service):
         ({}, ["--timeout=8s"], "if the start needs more time, raise `--timeout`"),
     ],
 )
+@pytest.mark.long
 def test_a_late_start_names_its_limit(service, settings, flags, expected):
     error = service.cluster.run_mosectl("deploy", service.manifest("1", **settings), *flags, status=1).stderr
     assert expected in error.partition("error: p revision")[2]

@@ -92,6 +92,7 @@ def test_a_write_stays_in_its_revision(node, hub, project, kind):
     assert node.ask(staging, state)[:2] == ["cat", False] and len(repo.starts) == downloads
 
 
+@pytest.mark.long
 def test_other_downloads_outlast_an_update(node, hub, project):
     entry = publish(hub, project)[1]["repo"]
     download = "(root / os.environ['HF_HUB_CACHE'] / 'unlisted')"
@@ -152,6 +153,7 @@ def test_only_an_unused_copy_is_restored_or_removed(node, project):
     assert node.ask("restored", READ) == "dog"
 
 
+@pytest.mark.long
 def test_a_wrong_hash_costs_two_downloads_and_the_next_deployment_tries_again(node, hub, project):
     repo, entries = publish(hub, project)
     repo.faults = ["change"] * 100

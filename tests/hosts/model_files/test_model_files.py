@@ -131,6 +131,7 @@ def test_replicas_and_pipelines_share_one_download_and_show_its_progress(node, r
     assert repo.sent == {path: len(content) for path, content in FILES.items()}
 
 
+@pytest.mark.long
 def test_updates_download_only_changes_and_restarts_and_rollbacks_need_no_hub(node, repo):
     old = repo.commit(FILES, "refs/pr/1")
     model = {"repo": repo.name, "revision": "refs/pr/1"}
@@ -235,6 +236,7 @@ def test_the_next_start_repairs_changed_and_deleted_files(node, repo):
         ({}, "extend", "'model.bin' has more than its 2097152 bytes"),
     ],
 )
+@pytest.mark.long
 def test_deploy_reports(node, repo, settings, fault, error):
     repo.commit({"../outside": b"a"}, "outside")
     repo.faults = [fault] * 1000
@@ -386,6 +388,7 @@ def test_an_update_in_place_downloads_before_the_outage(node, repo):
     node.expect("only", repo, FILES)
 
 
+@pytest.mark.long
 def test_only_unused_files_are_removed_beyond_the_limit(node, repo):
     node.deploy("unused", repo.name)
     node.deploy("used", {"repo": repo.name, "include": "README.md"})

@@ -56,6 +56,7 @@ def test_workers_get_the_programs_and_variables_but_no_packages_of_the_node(node
     assert not (node.directory / "outside").exists()
 
 
+@pytest.mark.long
 def test_new_code_and_a_rollback_need_no_channel_cache_or_micromamba(node):
     node.serve(conda=["tool=1"])
     node.serve(conda=["tool=2"])
@@ -79,6 +80,7 @@ def test_failed_installations_are_explained_and_the_previous_revision_serves(nod
     wait_for_error(node, "absent/noarch", name="channel", conda=["--channel absent", "tool"])
 
 
+@pytest.mark.long
 def test_a_replica_leaves_a_node_without_micromamba(node):
     program = (node.bin / "micromamba").rename(node.shared / "micromamba")
     node.start_agent(2, "--data-dir=second", env={"HOME": node.home, "PATH": program.parent})
@@ -88,6 +90,7 @@ def test_a_replica_leaves_a_node_without_micromamba(node):
     assert "install it on this node with `sudo curl" in node.daemons["agent-1"].output
 
 
+@pytest.mark.long
 def test_a_lock_file_is_checked_and_uses_the_mirror(node):
     url = node.channel.url("tool", "1")
     remote = url.replace(f"file://{node.directory}/channels", "http://127.0.0.1:1")
@@ -100,6 +103,7 @@ def test_a_lock_file_is_checked_and_uses_the_mirror(node):
     wait_for_error(node, "tool-1-h0_0.tar.bz2 for osx-arm64", name="mac", conda=other)
 
 
+@pytest.mark.long
 def test_an_installation_ends_with_its_agent_and_starts_again(node):
     pid = node.shared / "pid"
     script = f'[ -e {pid} ] || {{ : >"$PREFIX/unfinished"; echo $$ >{pid}; exec sleep 600; }}\n'
@@ -116,6 +120,7 @@ def test_an_installation_ends_with_its_agent_and_starts_again(node):
 
 
 @pytest.mark.parametrize("used", [10_000_000, 6_000_000], ids=["extraction", "linking"])
+@pytest.mark.long
 def test_an_installation_that_fills_the_disk_starts_again(node, used):
     node.stop("agent-1")
     mount = 'mount -t tmpfs -o size=12m tmpfs "$0" && exec "$@"'
@@ -131,6 +136,7 @@ def test_an_installation_that_fills_the_disk_starts_again(node, used):
     assert node.ask("os.path.getsize(sys.prefix + '/large')") > 4_000_000
 
 
+@pytest.mark.long
 def test_workers_use_a_moved_package_without_a_new_installation(node):
     node.serve(conda=["tool"])
     node.kill("agent-1")
@@ -174,6 +180,7 @@ prefix: C:\\Users\\me\\envs\\café
 """
 
 
+@pytest.mark.long
 def test_an_environment_file_applies_only_if_it_is_named(node):
     node.write("environment.yml", EXPORT)
     node.serve()
@@ -228,6 +235,7 @@ def test_a_missing_program_and_another_required_python_are_named(node):
     node.wait_until(lambda: all(text in node.mosectl("logs", "app") for text in texts), "both hints")
 
 
+@pytest.mark.long
 def test_a_library_that_only_the_nodes_have_does_not_stop_a_deployment(node):
     (local := node.directory / "site-packages").mkdir()
     (local / "vision.py").write_text("import ctypes\nctypes.CDLL('libabsent.so.1')")
@@ -238,6 +246,7 @@ def test_a_library_that_only_the_nodes_have_does_not_stop_a_deployment(node):
     assert node.ask("load('vision').VALUE") == 1
 
 
+@pytest.mark.long
 def test_an_engine_gets_the_interpreter_of_its_pipeline(node):
     found = node.serve_engine(conda=node.write("environment.yml", "dependencies: [tool]").name)
     assert found["a"] == f"{found['prefix']}/a b"
@@ -254,6 +263,7 @@ def test_an_engine_gets_the_interpreter_of_its_pipeline(node):
     assert node.describe_engine()["prefix"] == sys.base_prefix
 
 
+@pytest.mark.long
 def test_an_engine_that_lacks_a_package_names_it(node):
     for command, text in {
         "pytest {port}": "belongs to another Python",

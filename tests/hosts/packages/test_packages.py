@@ -145,6 +145,7 @@ def node(request, indexes, tmp_path_factory):
 pip_is_long = pytest.mark.parametrize("node", [pytest.param("pip", marks=pytest.mark.long), "uv"], indirect=True)
 
 
+@pytest.mark.long
 def test_requirements_with_includes_and_a_local_wheel(node, tmp_path):
     files = {
         "requirements.txt": "-r requirements/base.txt\nvendor/local-1-py3-none-any.whl\nmosec==0.8.1  # replaced\n",
@@ -217,6 +218,7 @@ def test_lock_file_with_hashes(node, indexes, tmp_path):
 
 
 @pip_is_long
+@pytest.mark.long
 def test_changed_url_and_the_runtime_and_programs_of_the_node(node, indexes, tmp_path):
     for build in ("first", "second"):
         wheel = write_wheel(indexes.directory / "private", "remote", "0", value=build)

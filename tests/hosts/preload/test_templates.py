@@ -182,6 +182,7 @@ def test_a_hang_in_the_start_of_a_fork_refuses_the_template(cluster):
     assert pipeline.call()["preloaded"] and "did nothing for 60s" in pipeline.refusal()
 
 
+@pytest.mark.long
 def test_forks_return_after_an_error_that_does_not_repeat(cluster):
     pipeline = Pipeline(cluster, "once", env={"FAULT": "fails once"}).deploy()
     assert "the hub is down" in pipeline.refusal()

@@ -81,6 +81,7 @@ def sizes_beside_lines(url, lines):
 
 
 @pytest.mark.parametrize("gateway", [None, 0, 1])
+@pytest.mark.long
 def test_lines_fill_the_batches_of_a_busy_client_if_each_batch_takes_the_same_time(request, gateway):
     url = request.getfixturevalue("url") if gateway is None else request.getfixturevalue("gateways")[gateway]
     sizes = sizes_beside_lines(f"{url}/Fixed", 240)

@@ -211,6 +211,7 @@ def test_job_waits_while_the_clients_of_another_gateway_fail(rig: Rig, tmp_path:
     assert job.result() == 1
 
 
+@pytest.mark.long
 def test_good_file_passes_the_suspects_of_another(tmp_path: Path) -> None:
     stages = "append_worker(Batches, max_batch_size=8, jobs=True)"
     with serve(tmp_path, stages) as service, Sandbox() as first, Sandbox() as second:
@@ -221,6 +222,7 @@ def test_good_file_passes_the_suspects_of_another(tmp_path: Path) -> None:
 
 
 @sqlite_is_long
+@pytest.mark.long
 def test_repeats_of_two_gateways_respect_parallel(rig: Rig, tmp_path: Path) -> None:
     rig.serve(stage=STAGE)
     rig.add_gateway(2)

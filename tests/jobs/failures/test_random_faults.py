@@ -130,6 +130,7 @@ def count(rig: Rig, postgres: Postgres, rows: str) -> int:
     ("rounds", "size", "longest"),
     [pytest.param(6, 150, 1, id="short"), pytest.param(10, 1000, 3 * LEASE, id="10000", marks=pytest.mark.long)],
 )
+@pytest.mark.parametrize("job_store", ["sqlite", "postgres"], indirect=True)
 def test_each_job_gets_one_right_result(
     job_store: str, postgres: Postgres, rounds: int, size: int, longest: float
 ) -> None:

@@ -81,6 +81,7 @@ def wait_until_idle(proxy: Proxy) -> None:
     wait_until(lambda: [b"mosec_services" in each for each in proxy.queries[-3:]] == [True] * 3, "only renewals")
 
 
+@pytest.mark.long
 def test_idle_gateway_only_renews_but_notices_the_writes_of_others(postgres: Postgres) -> None:
     url = postgres.create_database()
     with proxy_for(postgres.address) as proxy, Rig(url.replace(postgres.address, proxy.address)) as rig:

@@ -20,6 +20,7 @@ RECORDS = sorted(path.parent for directory in (STORES, DATA) for path in directo
 
 
 @pytest.mark.parametrize("record", RECORDS, ids=lambda record: record.name)
+@pytest.mark.parametrize("job_store", ["sqlite", "postgres"], indirect=True)
 def test_recorded_store_opens_whole(tmp_path: Path, job_store: str, postgres: Postgres, record: Path) -> None:
     stored, now = json.loads((record / "store.json").read_text()), int(time.time()) - 60
     with receive() as receiver:

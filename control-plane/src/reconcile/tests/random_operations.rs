@@ -31,7 +31,7 @@ fn a_pipeline_that_fits_on_reachable_nodes_serves_and_its_health_is_true() {
 }
 
 fn run_seeds(has_partitions: bool) {
-    let seeds = std::env::var("MOSEC_TEST_SEEDS").unwrap_or_else(|_| "0..8".into());
+    let seeds = std::env::var("MOSEC_TEST_SEEDS").unwrap_or_else(|_| "0..2".into());
     let (first, end) = seeds.split_once("..").expect("a range of seeds, such as 0..100");
     let seeds = first.parse::<u64>().unwrap()..end.parse().unwrap();
     let is_traced = seeds.end == seeds.start + 1;

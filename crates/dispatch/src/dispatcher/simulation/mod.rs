@@ -18,6 +18,8 @@ use crate::Origin;
 
 const PATIENT: Duration = Duration::from_secs(60);
 const IMPATIENT: Duration = Duration::from_secs(2);
+/// Multiples of the capacity, and their durations in seconds.
+const LOADS: [(f64, u64); 3] = [(1.25, 60), (2.0, 60), (10.0, 40)];
 
 /// The stages, and the requests per second that one host can answer.
 const SHAPES: [(&[Work], f64); 14] = [
@@ -70,9 +72,9 @@ fn answers(latencies: &[Option<Duration>]) -> f64 {
 }
 
 /// Counts from the first second of each overload.
-async fn check_each_shape(hosts: usize, patience: Duration) {
+async fn check_each_shape(hosts: usize, patience: Duration, loads: &[(f64, u64)]) {
     for (works, capacity) in SHAPES {
-        for (load, seconds) in [(1.25, 60), (2.0, 60), (10.0, 40)] {
+        for &(load, seconds) in loads {
             let capacity = capacity * hosts as f64;
             let latencies = send(&start(works, hosts), "a", capacity * load, seconds, patience).await;
             // The last requests also use the time after the overload.
@@ -84,34 +86,13 @@ async fn check_each_shape(hosts: usize, patience: Duration) {
 
 #[tokio::test(start_paused = true)]
 async fn a_script_answers_nine_tenths_of_its_capacity_at_any_load() {
-    check_each_shape(1, PATIENT).await;
-    check_each_shape(1, IMPATIENT).await;
+    check_each_shape(1, PATIENT, &LOADS).await;
+    check_each_shape(1, IMPATIENT, &LOADS).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_answers_nine_tenths_of_its_capacity_at_any_load() {
-    check_each_shape(2, PATIENT).await;
-    check_each_shape(2, IMPATIENT).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_flood_of_one_key_leaves_another_its_answers() {
-    // The last shape fills the queue before any request expires.
-    let full: (&[Work], _) = (&[Batches(32, 80)], 400.0);
-    for ((works, capacity), hosts) in SHAPES
-        .into_iter()
-        .chain([(&[Batches(1, 500)][..], 2.0), full])
-        .flat_map(|shape| [(shape, 1), (shape, 2)])
-    {
-        let capacity = capacity * hosts as f64;
-        let (service, seconds) = (start(works, hosts), (1000.0 / capacity) as u64);
-        let (_, other) = tokio::join!(
-            send(&service, "flood", capacity * 10.0, seconds, PATIENT),
-            send(&service, "other", capacity / 5.0, seconds, PATIENT)
-        );
-        let share = answers(&other) / other.len() as f64;
-        assert!(share >= 0.99, "{share}: {works:?} on {hosts}");
-    }
+async fn a_cluster_answers_nine_tenths_of_its_capacity_at_twice_that_load() {
+    check_each_shape(2, PATIENT, &[LOADS[1]]).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -227,5 +208,35 @@ async fn a_burst_that_fits_is_served_completely_and_in_order_even_if_a_client_le
             ends.push(sent + client.await.unwrap().unwrap_or_else(|| panic!("seed {seed}")));
         }
         assert!(ends.is_sorted(), "seed {seed}");
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_of_one_key_leaves_another_its_answers() {
+        // The last shape fills the queue before any request expires.
+        let full: (&[Work], _) = (&[Batches(32, 80)], 400.0);
+        for ((works, capacity), hosts) in SHAPES
+            .into_iter()
+            .chain([(&[Batches(1, 500)][..], 2.0), full])
+            .flat_map(|shape| [(shape, 1), (shape, 2)])
+        {
+            let capacity = capacity * hosts as f64;
+            let (service, seconds) = (start(works, hosts), (1000.0 / capacity) as u64);
+            let (_, other) = tokio::join!(
+                send(&service, "flood", capacity * 10.0, seconds, PATIENT),
+                send(&service, "other", capacity / 5.0, seconds, PATIENT)
+            );
+            let share = answers(&other) / other.len() as f64;
+            assert!(share >= 0.99, "{share}: {works:?} on {hosts}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_cluster_answers_nine_tenths_of_its_capacity_at_any_load() {
+        check_each_shape(2, PATIENT, &LOADS).await;
+        check_each_shape(2, IMPATIENT, &LOADS).await;
     }
 }
