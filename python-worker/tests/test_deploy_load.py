@@ -98,6 +98,7 @@ def test_each_problem_is_named(cluster):
 
 
 @pytest.mark.parametrize("stage", [{}, {"worker": "timed:Remote", "max_concurrency": 2}], ids=["ring", "connections"])
+@pytest.mark.long
 def test_late_work_is_told_from_requests_that_expire(cluster, stage):
     def leave(url):
         with contextlib.closing(HTTPConnection(url.removeprefix("http://"), timeout=0.3)) as connection:
@@ -121,6 +122,7 @@ def test_late_work_is_told_from_requests_that_expire(cluster, stage):
     assert set(counted) == {("slow", "late"), ("quick", "in_time")}
 
 
+@pytest.mark.long
 def test_the_advice_and_autoscaling_see_the_requests_that_expire(cluster):
     """Each pipeline gets about 30 requests per second, and answers 5."""
 

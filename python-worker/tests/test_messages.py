@@ -93,6 +93,7 @@ def test_the_status_has_advice_for_each_overloaded_stage(cluster):
         wait_for_words(cluster, "status two", "two model=2", "from batches", "two remote=2", "is async, so")
 
 
+@pytest.mark.long
 def test_the_advice_blames_jobs_only_while_they_are_the_load(cluster):
     deploy(cluster, "busy", MODEL)
     send = partial(fetch, f"{cluster.url}/busy/model", b"1")

@@ -132,6 +132,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.long
 def test_deploying_the_printed_manifest_is_no_change(tmp_path: Path) -> None:
     script, manifest = tmp_path / "app/server.py", tmp_path / "app/pipeline.yaml"
     for path, text in [(script, SCRIPT), (tmp_path / "library/words.py", "HELLO = 'hello'")]:

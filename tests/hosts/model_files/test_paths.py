@@ -81,7 +81,6 @@ def expect(cluster, files):
 
 
 @pytest.mark.parametrize("parts", [6, pytest.param(256, marks=pytest.mark.long)])
-@pytest.mark.long
 def test_weights_are_sent_once_and_survive_interruptions_a_rollback_and_a_restore(parts):
     with Cluster(members=3) as cluster:
         cluster.start(agents=0)
