@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use allocation_counter::{AllocationInfo, measure};
+use allocation_counter::measure;
 use mosec_dispatch::{DispatchMetrics, Links, Registry};
 use mosec_gateway::Gateway;
 use mosec_node_agent::{Agent, Upstream, serve_link};
@@ -54,10 +54,9 @@ fn a_request_needs_no_more_allocations_than_before() {
         let client = async { tokio::task::spawn_blocking(move || send_request(&connection)).await };
         measure(|| runtime.block_on(client).unwrap())
     });
-    // A mean would include the allocations of periodic tasks, which run more often in a slow test.
-    let median =
-        |figure: fn(AllocationInfo) -> u64| *requests.map(figure).select_nth_unstable(REQUESTS / 2).1;
-    let (allocations, bytes) = (median(|it| it.count_total), median(|it| it.bytes_total));
+    // Periodic tasks only add allocations. On a busy machine, they run during most requests.
+    let cheapest = requests.iter().map(|it| (it.count_total, it.bytes_total)).min();
+    let (allocations, bytes) = cheapest.unwrap();
     assert!(
         allocations == ALLOCATIONS && bytes.abs_diff(BYTES) <= BYTES / 100,
         "a request needs {allocations} allocations with {bytes} bytes instead of {ALLOCATIONS} with {BYTES}: avoid additional \
