@@ -157,7 +157,8 @@ def phoenix():
         env = {f"PHOENIX_{name}": value for name, value in settings.items()}
         sandbox.spawn("phoenix", ROOT / "target/phoenix-venv/bin/python", "-c", PHOENIX_WITHOUT_GRPC, "serve", env=env)
         url = f"http://{host}:{port}"
-        sandbox.wait_until(lambda: fetch_text(f"{url}/healthz"), "the start of Phoenix", ignore=(OSError,))
+        # Its first start compiles all its modules, which takes minutes on a busy machine.
+        sandbox.wait_until(lambda: fetch_text(f"{url}/healthz"), "the start of Phoenix", timeout=600, ignore=(OSError,))
         yield url
 
 
