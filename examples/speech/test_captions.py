@@ -199,6 +199,6 @@ def test_chromium_shows_each_word_once_through_a_rollout_and_a_break(speak: Spea
         page.find("[role=status]", "Stopped.")
         lines = captions()[:-1]  # the click may come in the middle of a word
         # The audio of the browser differs in each run, and Whisper sometimes confuses the articles.
-        heard, said = (words(" ".join(texts).replace(" a ", " the ")) for texts in (lines, SENTENCES * len(lines)))
-        assert heard == said[: len(heard)], lines
+        shown, spoken = (words(" ".join(texts).replace(" a ", " the ")) for texts in (lines, SENTENCES * len(lines)))
+        assert shown == spoken[: len(shown)], lines
         page.assert_clean()
