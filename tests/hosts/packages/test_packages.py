@@ -217,7 +217,6 @@ def test_lock_file_with_hashes(node, indexes, tmp_path):
     assert "hash" in error.lower() and "leaf==1" in error
 
 
-@pip_is_long
 @pytest.mark.long
 def test_changed_url_and_the_runtime_and_programs_of_the_node(node, indexes, tmp_path):
     for build in ("first", "second"):

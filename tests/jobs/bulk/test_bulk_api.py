@@ -9,6 +9,7 @@ from typing import Any
 import openai
 import pytest
 from jobs.bulk.calls import SCRIPT, connect, download, finish, serve, submit, to_lines
+from jobs.failures.rig import both_stores
 from kit import TIMEOUT, Cluster, fetch, read_metric, wait_until
 from openai import OpenAI
 
@@ -55,7 +56,7 @@ def client(cluster: Cluster) -> Iterator[OpenAI]:
 
 
 @pytest.mark.parametrize("lines", [1000, pytest.param(100_000, marks=pytest.mark.long)])
-@pytest.mark.parametrize("job_store", ["sqlite", "postgres"], indirect=True)
+@both_stores
 def test_each_line_has_one_result_across_a_restart(tmp_path: Path, job_store: str, lines: int) -> None:
     gate = tmp_path / "gate"
     bodies = [{"gate": str(gate)} if n == lines // 2 else {"n": n} for n in range(lines)]

@@ -15,6 +15,8 @@ from kit import TIMEOUT, Cluster, Response, call, fetch, fetch_text
 
 SOURCE = Path(__file__).parent / "service"
 AS_JOB = {"prefer": "respond-async"}
+# For tests that need both stores in the short form, too.
+both_stores = pytest.mark.parametrize("job_store", ["sqlite", "postgres"], indirect=True)
 # For faults outside of the store. test_random_faults.py always injects them with both stores.
 sqlite_is_long = pytest.mark.parametrize(
     "job_store", [pytest.param("sqlite", marks=pytest.mark.long), "postgres"], indirect=True

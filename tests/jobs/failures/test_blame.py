@@ -221,7 +221,6 @@ def test_good_file_passes_the_suspects_of_another(tmp_path: Path) -> None:
         Bulk(second, f"{service.url}/inference", 3).assert_only_bad_lines_fail()
 
 
-@sqlite_is_long
 @pytest.mark.long
 def test_repeats_of_two_gateways_respect_parallel(rig: Rig, tmp_path: Path) -> None:
     rig.serve(stage=STAGE)

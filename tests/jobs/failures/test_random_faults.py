@@ -18,7 +18,7 @@ from http.client import HTTPException
 from typing import Any
 
 import pytest
-from jobs.failures.rig import AS_JOB, Rig, paused
+from jobs.failures.rig import AS_JOB, Rig, both_stores, paused
 from kit import Response, fetch, is_running, wait_until
 from kit.postgres import Postgres
 
@@ -130,7 +130,7 @@ def count(rig: Rig, postgres: Postgres, rows: str) -> int:
     ("rounds", "size", "longest"),
     [pytest.param(6, 150, 1, id="short"), pytest.param(10, 1000, 3 * LEASE, id="10000", marks=pytest.mark.long)],
 )
-@pytest.mark.parametrize("job_store", ["sqlite", "postgres"], indirect=True)
+@both_stores
 def test_each_job_gets_one_right_result(
     job_store: str, postgres: Postgres, rounds: int, size: int, longest: float
 ) -> None:

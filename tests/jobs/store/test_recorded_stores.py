@@ -10,6 +10,7 @@ import pytest
 from jobs.api.client import Client
 from jobs.api.receiver import receive
 from jobs.bulk import calls
+from jobs.failures.rig import both_stores
 from jobs.store.record import KEY, LINES, REPEATED, read, serve, to_sql
 from kit import wait_until
 from kit.postgres import Postgres
@@ -20,7 +21,7 @@ RECORDS = sorted(path.parent for directory in (STORES, DATA) for path in directo
 
 
 @pytest.mark.parametrize("record", RECORDS, ids=lambda record: record.name)
-@pytest.mark.parametrize("job_store", ["sqlite", "postgres"], indirect=True)
+@both_stores
 def test_recorded_store_opens_whole(tmp_path: Path, job_store: str, postgres: Postgres, record: Path) -> None:
     stored, now = json.loads((record / "store.json").read_text()), int(time.time()) - 60
     with receive() as receiver:
