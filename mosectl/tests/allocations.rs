@@ -28,11 +28,15 @@ use mosec_wire::tls::{ClusterCa, Role};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Heap allocations for a request, including two with which the test starts its client.
+/// Heap allocations for a request, including that of the task in which the test waits.
 const ALLOCATIONS: u64 = 53;
 /// Bytes of these allocations. The test allows a difference of 1%, because small changes of types do not matter.
 const BYTES: u64 = 15_540;
 const REQUESTS: usize = 301;
+/// QUIC paces its packets, so it would stop if the clock never advanced.
+const CLOCK_STEP: Duration = Duration::from_millis(10);
+/// Real time after which a request is assumed to wait for the paused clock.
+const LATE_RESPONSE: Duration = Duration::from_millis(200);
 const BODY: &str = r#"{"text": "a small request"}"#;
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Environment variable of the process that takes the role of a Python worker.
@@ -44,17 +48,18 @@ fn a_request_needs_no_more_allocations_than_before() {
         return run_worker();
     }
     let dir = tempfile::tempdir().unwrap();
-    // The gateway and the agent run on this thread. Allocations of other threads, such as the client's, are not counted.
+    // The gateway and the agent run on this thread. Allocations of other threads are not counted.
     let runtime = create_runtime(NonZeroUsize::MIN).unwrap();
     let address = runtime.block_on(start_cluster(dir.path()));
     let connection = Arc::new(TcpStream::connect(address).unwrap());
-    connection.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let requests = [(); REQUESTS].map(|()| {
-        let connection = connection.clone();
-        let client = async { tokio::task::spawn_blocking(move || send_request(&connection)).await };
-        measure(|| runtime.block_on(client).unwrap())
-    });
-    // Periodic tasks only add allocations. On a busy machine, they run during most requests.
+    connection.set_read_timeout(Some(LATE_RESPONSE)).unwrap();
+    // A request that waits for a fraction of a millisecond gets another span, so no time may pass during a request.
+    runtime.block_on(async { tokio::time::pause() });
+    let length = BODY.len();
+    let request =
+        format!("POST /inference HTTP/1.1\r\nhost: localhost\r\ncontent-length: {length}\r\n\r\n{BODY}");
+    let requests = [(); REQUESTS].map(|()| measure(|| runtime.block_on(send_request(&connection, &request))));
+    // Periodic tasks only add allocations.
     let cheapest = requests.iter().map(|it| (it.count_total, it.bytes_total)).min();
     let (allocations, bytes) = cheapest.unwrap();
     assert!(
@@ -65,19 +70,22 @@ fn a_request_needs_no_more_allocations_than_before() {
     );
 }
 
-/// Sends a request, and waits for its response.
-fn send_request(mut connection: &TcpStream) {
-    let length = BODY.len();
-    let request =
-        format!("POST /inference HTTP/1.1\r\nhost: localhost\r\ncontent-length: {length}\r\n\r\n{BODY}");
-    let mut buffer = [0; 4096];
-    connection.write_all(request.as_bytes()).unwrap();
-    let mut length = 0;
-    while !buffer[..length].ends_with(BODY.as_bytes()) {
-        let read = connection.read(&mut buffer[length..]).unwrap();
-        assert!(read > 0, "{}", String::from_utf8_lossy(&buffer[..length]));
-        length += read;
+/// Sends a request, and waits for its response. Advances the clock first, and again only if the response is late.
+async fn send_request(connection: &Arc<TcpStream>, request: &str) {
+    connection.as_ref().write_all(request.as_bytes()).unwrap();
+    loop {
+        tokio::time::advance(CLOCK_STEP).await;
+        let connection = connection.clone();
+        // Tokio does not advance a paused clock while a blocking task runs.
+        let response = tokio::task::spawn_blocking(move || connection.peek(&mut [0]));
+        if response.await.unwrap().is_ok() {
+            break;
+        }
     }
+    let mut buffer = [0; 4096];
+    let length = connection.as_ref().read(&mut buffer).unwrap();
+    let response = std::str::from_utf8(&buffer[..length]).unwrap();
+    assert!(response.ends_with(BODY), "{response}");
 }
 
 /// Returns the requests as responses.
