@@ -10,6 +10,13 @@ from runner import CANNOT_RUN, Step, run
 MAKE = "make --keep-going"
 FETCH_ADVISORIES = "target/tools-venv/bin/cargo-deny --log-level off fetch db"
 
+# Only `--all` runs these. They test the product in or beside other software, and would take a slow machine with two
+# cores past 90 minutes.
+EXTRA_STEPS = {
+    *("install-docker", "test-compose", "install-kubernetes", "test-kubernetes"),
+    *("test-portable", "test-recipes", "test-clients", "test-web"),
+}
+
 
 def suite(name: str, *after: str, share: int = 40) -> Step:
     """Returns the step for a test target. By default, two run at a time, because most tests wait."""
@@ -56,8 +63,8 @@ STEPS = [
         share=50,
     ),
     Step("test", f"{MAKE} test", ("build", "install-clients", "install-kubernetes", "install-prometheus"), share=100),
-    Step("test-install", "make test-install", ("test",)),
-    Step("check-web", f"{MAKE} check-web", ("test",)),
+    Step("test-install", "make test-install", ("test",), share=50),
+    Step("check-web", f"{MAKE} check-web", ("test",), share=50),
     # Each of these runs dozens of processes, whose timeouts leave no room for another suite. Compose takes port 8000.
     Step("test-compose", ".ci/docker && make test-compose", ("test",), share=100),
     suite("test-compat", share=100),
@@ -82,7 +89,7 @@ STEPS = [
     suite("test-calls"),
     suite("test-examples"),
     suite("test-clients", "test-web", share=20),
-    suite("test-behavior", "test-clients", share=20),
+    suite("test-behavior", "test-docs", "test-clients", share=20),
     # It writes gigabytes, which would delay the logs of the clusters in other steps.
     Step(
         "save",
@@ -99,14 +106,19 @@ def main() -> int:
     listing = f"The steps are {', '.join(steps)}."
     parser = argparse.ArgumentParser(prog=".ci/run", epilog=listing)
     parser.add_argument("names", metavar="STEP", nargs="*", help="run only these steps, one after the other")
-    names = parser.parse_args().names
+    parser.add_argument("--all", action="store_true", help=f"also run {', '.join(sorted(EXTRA_STEPS))}")
+    options = parser.parse_args()
+    names = options.names
     if unknown := [name for name in names if name not in steps]:
         parser.error(f"there is no step {unknown[0]!r}. {listing}")
     allowed_skips, logs = Path("tests/skips/allowed.txt"), Path("target/ci")
     if names:
         return run([replace(steps[name], after=(), share=100) for name in names], None, allowed_skips)
+    omitted = set() if options.all else EXTRA_STEPS
+    if omitted:
+        print(f"==== omitted without --all: {', '.join(sorted(omitted))}")
     logs.mkdir(parents=True, exist_ok=True)
-    return run(STEPS, logs, allowed_skips)
+    return run([step for step in STEPS if step.name not in omitted], logs, allowed_skips)
 
 
 if __name__ == "__main__":

@@ -44,6 +44,13 @@ def test_steps_that_can_overlap_share_no_installation(steps):
     assert not races(steps)
 
 
+def test_the_order_does_not_depend_on_extra_steps(steps):
+    extra = importlib.import_module("plan").EXTRA_STEPS
+    assert extra < steps.keys()
+    kept = {name: replace(steps[name], after=tuple(set(steps[name].after) - extra)) for name in steps.keys() - extra}
+    assert not races(kept)
+
+
 @pytest.mark.parametrize(
     ("name", "change", "race"),
     [
