@@ -54,7 +54,8 @@ PARTS = {
     "jobs-model": Part(f"{_JOBS} model", 220, "--rounds 3", "--rounds 1 --scale 0.2"),
     "jobs-growth": Part(f"{_JOBS} growth", 120, "--rounds 3 --scale 0.2", "--rounds 1 --scale 0.002"),
     "tensors": Part(f"{_TENSORS} echo", 100, "--rounds 3 --seconds 2", _ONCE),
-    "tensors-onnx": Part(f"{_TENSORS} onnx", 70, _THRICE, _ONCE),
+    # The cost of the server is smaller than the variation between rounds, so this needs many of them.
+    "tensors-onnx": Part(f"{_TENSORS} onnx", 270, "--rounds 15 --seconds 3", _ONCE),
     "queries": Part(f"{_EMBEDDINGS} queries --servers embedded", 75, "--rounds 3", "--list-size 20 --rounds 1"),
     "autoscaling": Part(
         "{ray}/bin/python bench/autoscaling/compare.py --picture {picture}",
