@@ -68,8 +68,8 @@ PARTS = {
     ),
     "fine-tunes": Part(
         "{models}/bin/python bench/fine_tunes/compare.py",
-        290,
-        "--rounds 3 --seconds 6",
+        540,
+        "--rounds 3 --seconds 15",  # longer than the slowest answers
         "--clients 8 --rounds 1 --seconds 3 --warm-up 0",
     ),
     "overload-shapes": Part(
