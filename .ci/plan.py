@@ -53,7 +53,7 @@ STEPS = [
     # These only compute, so they would take time from the clusters of a suite.
     *(
         Step(name, f"{MAKE} {name}", ("build",), 50)
-        for name in ("check-rust", "old-wheels", "test-loom", "check-python")
+        for name in ("check-rust", "old-wheels", "test-loom", "check-python", "check-web")
     ),
     # That crate has all code that differs on macOS. No other step uses this build or its tools, which take gigabytes.
     Step(
@@ -63,8 +63,6 @@ STEPS = [
         share=50,
     ),
     Step("test", f"{MAKE} test", ("build", "install-clients", "install-kubernetes", "install-prometheus"), share=100),
-    Step("test-install", "make test-install", ("test",), share=50),
-    Step("check-web", f"{MAKE} check-web", ("test",), share=50),
     # Each of these runs dozens of processes, whose timeouts leave no room for another suite. Compose takes port 8000.
     Step("test-compose", ".ci/docker && make test-compose", ("test",), share=100),
     suite("test-compat", share=100),
@@ -90,6 +88,7 @@ STEPS = [
     suite("test-examples"),
     suite("test-clients", "test-web", share=20),
     suite("test-behavior", "test-docs", "test-clients", share=20),
+    suite("test-install", "test-behavior", share=20),
     # It writes gigabytes, which would delay the logs of the clusters in other steps.
     Step(
         "save",
