@@ -58,7 +58,10 @@ fn a_request_needs_no_more_allocations_than_before() {
     let length = BODY.len();
     let request =
         format!("POST /inference HTTP/1.1\r\nhost: localhost\r\ncontent-length: {length}\r\n\r\n{BODY}");
-    let requests = [(); REQUESTS].map(|()| measure(|| runtime.block_on(send_request(&connection, &request))));
+    let send = || runtime.block_on(send_request(&connection, &request));
+    // On a very slow machine, the first link times out, and requests fail until the next one is open.
+    let _ = (0..REQUESTS).any(|_| send().is_ok());
+    let requests = [(); REQUESTS].map(|()| measure(|| send().unwrap()));
     // Periodic tasks only add allocations.
     let cheapest = requests.iter().map(|it| (it.count_total, it.bytes_total)).min();
     let (allocations, bytes) = cheapest.unwrap();
@@ -71,7 +74,7 @@ fn a_request_needs_no_more_allocations_than_before() {
 }
 
 /// Sends a request, and waits for its response. Advances the clock first, and again only if the response is late.
-async fn send_request(connection: &Arc<TcpStream>, request: &str) {
+async fn send_request(connection: &Arc<TcpStream>, request: &str) -> Result<(), String> {
     connection.as_ref().write_all(request.as_bytes()).unwrap();
     loop {
         tokio::time::advance(CLOCK_STEP).await;
@@ -85,7 +88,10 @@ async fn send_request(connection: &Arc<TcpStream>, request: &str) {
     let mut buffer = [0; 4096];
     let length = connection.as_ref().read(&mut buffer).unwrap();
     let response = std::str::from_utf8(&buffer[..length]).unwrap();
-    assert!(response.ends_with(BODY), "{response}");
+    match response.ends_with(BODY) {
+        true => Ok(()),
+        false => Err(response.into()),
+    }
 }
 
 /// Returns the requests as responses.
@@ -197,11 +203,19 @@ async fn start_cluster(dir: &Path) -> SocketAddr {
     let gateway = Gateway::new(ports, config, registry, metrics).unwrap();
     let address = gateway.local_addr().unwrap();
     tokio::spawn(gateway.run(topology.subscribe(), Some(links), stop.clone()));
-    let connection = listener.accept().await.unwrap();
+    let mut connection = listener.accept().await.unwrap();
     tokio::spawn(async move {
-        // They have to exist as long as the link.
-        let _open = (topology, listener);
-        serve_link(agent, connection, Upstream::Gateway, stop).await
+        // It has to exist as long as the links.
+        let _open = topology;
+        loop {
+            tokio::spawn(serve_link(
+                agent.clone(),
+                connection,
+                Upstream::Gateway,
+                stop.clone(),
+            ));
+            connection = listener.accept().await.unwrap();
+        }
     });
     address
 }
