@@ -5,7 +5,7 @@ use std::path::Path;
 use mosec_types::PipelineSpec;
 use mosec_types::resources::VISIBLE_DEVICES;
 use mosec_types::spec::PythonSource;
-use mosec_types::spec::conda::{CHANNEL, FILE, from_debian};
+use mosec_types::spec::conda::{CHANNEL, FILE, SELECTOR, from_debian};
 
 use super::print_warnings;
 use super::requirements::{below, mark_path};
@@ -32,6 +32,7 @@ pub(super) fn resolve(spec: &mut PipelineSpec) -> Result<Vec<String>, String> {
     let file = spec.source.conda_file().map(str::to_owned);
     let pip = file.map_or(Ok(Vec::new()), |name| apply_file(spec, &name))?;
     for line in &mut spec.source.conda {
+        let selector = line.split_off(line.find(SELECTOR).unwrap_or(line.len()));
         if let Some(fix) = correction(line) {
             return Err(format!("expected one package, found {line:?}: {fix}"));
         }
@@ -39,6 +40,7 @@ pub(super) fn resolve(spec: &mut PipelineSpec) -> Result<Vec<String>, String> {
             print_warnings(&[format!("conda: using `{new}` instead of `{line}`, {reason}")]);
             *line = new;
         }
+        line.push_str(&selector);
     }
     Ok(pip)
 }

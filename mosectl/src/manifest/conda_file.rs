@@ -1,7 +1,7 @@
 //! Reads the file that `conda` names: an `environment.yml` or an explicit lock file. Pure.
 
 use mosec_types::requirements::hide_passwords;
-use mosec_types::spec::conda::{CHANNEL, FILE, check_line};
+use mosec_types::spec::conda::{CHANNEL, FILE, SELECTOR, check_line};
 
 use super::yaml::{Key, Node, Position, Value};
 
@@ -148,9 +148,10 @@ impl CondaFile {
                     "pip" => self
                         .pip
                         .extend(items(value).iter().map(text_of).collect::<Result<Vec<_>, _>>()?),
-                    // The nodes install the packages, so the system that runs `mosectl` must not decide.
-                    "sel(linux)" | "sel(unix)" => self.add_dependencies(value, has_workers)?,
-                    "sel(osx)" | "sel(win)" => {}
+                    "sel(unix)" => self.add_dependencies(value, has_workers)?,
+                    "sel(linux)" => self.add_for_system("linux", value, has_workers)?,
+                    "sel(osx)" => self.add_for_system("osx", value, has_workers)?,
+                    "sel(win)" => {}
                     other => {
                         return Err((
                             key.position,
@@ -159,6 +160,26 @@ impl CondaFile {
                     }
                 }
             }
+        }
+        Ok(())
+    }
+
+    /// Leaves the choice to each node, whose system may differ from the one that runs `mosectl`.
+    fn add_for_system(&mut self, system: &str, list: &Node, has_workers: bool) -> Result<(), Mistake> {
+        let first = self.lines.len();
+        for item in items(list) {
+            if let Ok([(key, _), ..]) = entries(item) {
+                let problem = format!(
+                    "expected a package in `sel({system})`, found `{}:`: move it out, and limit a requirement of pip \
+                    with a marker such as `; sys_platform == 'linux'`",
+                    key.text
+                );
+                return Err((key.position, problem));
+            }
+            self.add("", item, has_workers)?;
+        }
+        for line in &mut self.lines[first..] {
+            line.extend([SELECTOR, system, "]"]);
         }
         Ok(())
     }

@@ -19,7 +19,8 @@ from mosec_installer.environment import Interpreter
 from mosec_installer.inputs import RUNTIME_NAMES, Inputs, InstallError, package_name, read_text
 from mosec_installer.installer import FULL_DISK
 
-_PLATFORM = ("osx-" if sys.platform == "darwin" else "linux-") + platform.machine().replace("x86_64", "64")
+_SYSTEM = "osx" if sys.platform == "darwin" else "linux"
+_PLATFORM = f"{_SYSTEM}-" + platform.machine().replace("x86_64", "64")
 _MISSING = (
     "micromamba is not on the PATH of the agent: install it on this node with `sudo curl -fL -o "
     "/usr/local/bin/micromamba https://github.com/mamba-org/micromamba-releases/releases/download/2.9.0-0/"
@@ -46,6 +47,8 @@ def create(prefix: Path, lines: list[str], urls: list[str], work: Path, cache: P
     """Installs the `urls` of a lock file, or else the `lines`. `work`: a temporary directory."""
     if not shutil.which("micromamba"):
         raise InstallError(_MISSING)
+    lines = [line.removesuffix(f" # [{_SYSTEM}]") for line in lines]
+    lines = [line for line in lines if not line.endswith((" # [linux]", " # [osx]"))]
     root = (cache or work) / "conda"
     root.mkdir(exist_ok=True)
     variables = os.environ | {"XDG_CACHE_HOME": str(work), "NO_COLOR": "1"}

@@ -196,11 +196,20 @@ def test_an_environment_file_applies_only_if_it_is_named(node):
     assert len(prefixes) == 1
 
 
+def test_each_node_applies_the_selectors_for_its_system(node):
+    own, other = ("osx", "linux") if sys.platform == "darwin" else ("linux", "osx")
+    text = f"dependencies:\n- sel({own}): libgl1\n- sel({other}): [absent, python=3.99]\n"
+    node.serve(conda=node.write("environment.yml", text).name)
+    assert node.ask("run('tool')") == "1"
+    assert f"absent # [{other}]" in node.mosectl("describe", "app")
+
+
 def test_mistakes_are_reported_with_their_place(node):
     lock = "@EXPLICIT\nfile:///c/noarch/"
     for text, expected in [
         ("dependencies:\n- python=3.8.18=h0_0", 'file:2: expected Python 3.11 or later for workers, found "python=3.8'),
         ("dependencies:\n- numpy: 2", "file:2: expected a package or `pip:`, found `numpy:`"),
+        ("dependencies:\n- sel(osx):\n  - pip: [a]", "file:3: expected a package in `sel(osx)`, found `pip:`"),
         ("dependencies:\n- pip:\n- numpy", "file:2: expected requirements below `pip:`"),
         ("dependencies:\nchannels: ['http://a:SECRET@127.0.0.1:1']", "file:2: expected a URL without credentials"),
         ("version: 1\npackage:\n- name: a", "`conda-lock render"),

@@ -8,6 +8,8 @@ use super::requirements::hide_passwords;
 pub const CHANNEL: &str = "--channel ";
 /// Start of a line with a path in the source directory. `mosectl` replaces it, unless it names an explicit lock file.
 pub const FILE: &str = "--file ";
+/// Start of `# [linux]` or `# [osx]` after a package, which only the nodes with this system install.
+pub const SELECTOR: &str = " # [";
 /// Minor versions of Python 3 that can import `mosec`.
 pub const WORKER_PYTHONS: Range<u32> = 11..100;
 
