@@ -35,6 +35,9 @@ def versions(venv: Path) -> str:
     for name, (environment, package) in _PEERS.items():
         [metadata] = _packages(ROOT / f"target/{environment}-venv").glob(f"{package}-*.dist-info")
         names.append(f"{name} {metadata.stem.partition('-')[2]}")
+    if shutil.which("nginx"):
+        banner = subprocess.check_output(["nginx", "-v"], stderr=subprocess.STDOUT, text=True)
+        names.append(f"nginx {banner.rpartition('/')[2].strip()}")
     return ", ".join(names)
 
 
