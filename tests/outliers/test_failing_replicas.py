@@ -166,21 +166,31 @@ def test_the_only_replica_of_a_node_is_compared_with_other_nodes(cluster: Cluste
 
 
 @pytest.mark.long
-def test_a_callee_on_another_node_gets_its_trials_with_little_load(cluster: Cluster, tmp_path: Path) -> None:
+@pytest.mark.parametrize("count", [2, 4], ids=["alone", "beside-a-healthy-one"])
+def test_a_callee_on_another_node_gets_its_trials_with_little_load(
+    cluster: Cluster, tmp_path: Path, count: int
+) -> None:
     caller = {"worker": "flaky:Caller", "calls": {"callee": "model"}, "node_selector": {"node": "agent-1"}}
-    model = {"worker": "flaky:Batches", "replicas": 2, "max_batch_size": 2, "max_wait": "1ms"}
-    stages = [{"name": "caller", "env": {"FAULT": "none"}, **caller}, {"name": "model", **model}]
+    model = {"worker": "flaky:Batches", "replicas": count, "max_batch_size": 2, "max_wait": "1ms"}
+    env = [{"FAULT": str(tmp_path / str(number + 1))} for number in range(count)]
+    stages = [{"name": "caller", "env": {"FAULT": "none"}, **caller}, {"name": "model", "env": env, **model}]
     routes = [{"path": "/inference", "stages": ["caller"]}]
     cluster.deploy({"pipeline": "test", "source": SOURCE, "stages": stages, "routes": routes})
-    near, far = tmp_path / "agent-1", tmp_path / "agent-2"
+    near, (far, *beside) = (
+        [tmp_path / str(each["replica"]) for each in replicas(cluster, stage="model", node=node)]
+        for node in ("agent-1", "agent-2")
+    )
+    assert len(near) == count // 2
     far.write_text("raise")
-    # Calls leave their node only while its replica is busy.
-    near.write_text("slow")
+    # Calls leave their node only while its replicas are busy.
+    for file in near + beside:
+        file.write_text("slow")
     results = []
-    with Load(*[lambda: results.append(fails(cluster.url))] * 4) as load:
+    with Load(*[lambda: results.append(fails(cluster.url))] * 2 * count) as load:
         load.wait_until(lambda: sum(results) >= 8, "failures on the other node")
-    near.unlink()
+    for file in near + beside:
+        file.unlink()
     with traffic(cluster.url) as load:
-        load.wait_until(lambda: replicas(cluster, node=far.name, failing=True), "a failing replica")
+        load.wait_until(lambda: replicas(cluster, node="agent-2", failing=True), "a failing replica")
         far.unlink()
         load.wait_until(lambda: not replicas(cluster, failing=True), "its recovery")

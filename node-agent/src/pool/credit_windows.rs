@@ -71,6 +71,8 @@ struct StageWindow {
     /// Whether a route has this stage and another. Narrow windows would stall the stages that wait for each other.
     is_in_chain: bool,
     is_backed_up: bool,
+    /// Number of calls of [`Windows::reopen`].
+    reopenings: u64,
     /// As in [`Sharing::is_mixed`](mosec_dispatch::sharing::Sharing::is_mixed).
     is_mixed: bool,
 }
@@ -90,6 +92,8 @@ pub(crate) struct UpstreamWindows {
     link: Option<usize>,
     changes: watch::Receiver<State>,
     reported: BTreeMap<StageKey, Window>,
+    /// The last known [`StageWindow::reopenings`].
+    reopenings: BTreeMap<StageKey, u64>,
     gets_offers: bool,
 }
 
@@ -107,6 +111,7 @@ impl Windows {
                 .iter()
                 .any(|route| route.stages.len() > 1 && route.stages.contains(&key.stage)),
             is_backed_up: false,
+            reopenings: 0,
             window,
             is_mixed,
             is_for_gateways: Upstream::Gateway.sends_to(spec, key.stage),
@@ -120,7 +125,9 @@ impl Windows {
             has_jobs: spec.has_jobs() && spec.job_stages().contains(&key.stage),
         };
         self.0.send_if_modified(|state| {
-            stage.is_backed_up = state.stages.get(&key).is_some_and(|old| old.is_backed_up);
+            if let Some(old) = state.stages.get(&key) {
+                (stage.is_backed_up, stage.reopenings) = (old.is_backed_up, old.reopenings);
+            }
             state.stages.insert(key, stage) != Some(stage)
         });
     }
@@ -132,6 +139,16 @@ impl Windows {
                 stage.is_backed_up = is_backed_up;
                 stage.may_narrow()
             })
+        });
+    }
+
+    /// Closes the window for other agents and opens it again. Each then sends a batch, even if its own node is free.
+    pub(crate) fn reopen(&self, key: StageKey) {
+        self.0.send_if_modified(|state| {
+            // With affinity, the key decides, and a closed window would move it.
+            let stage = state.stages.get_mut(&key);
+            let stage = stage.filter(|stage| stage.is_for_agents && !stage.has_homes);
+            stage.map(|stage| stage.reopenings += 1).is_some()
         });
     }
 
@@ -166,6 +183,7 @@ impl Windows {
             link: None,
             changes,
             reported: BTreeMap::new(),
+            reopenings: BTreeMap::new(),
             gets_offers: true,
         }
     }
@@ -238,7 +256,7 @@ impl UpstreamWindows {
     }
 
     /// Waits for a change, and returns the windows that differ from the last ones. Those of removed stages are `None`. The
-    /// first call returns all windows.
+    /// first call returns all windows. A [reopened](Windows::reopen) one appears twice.
     ///
     /// # Cancel safety
     ///
@@ -269,6 +287,16 @@ impl UpstreamWindows {
                 share.limit += count;
             }
         }
+        let mut closed = Vec::new();
+        if self.upstream == Upstream::Agent {
+            self.reopenings.retain(|key, _| state.stages.contains_key(key));
+            for (&key, stage) in state.stages.iter().filter(|(_, stage)| stage.reopenings > 0) {
+                if self.reopenings.insert(key, stage.reopenings) != Some(stage.reopenings) {
+                    self.reported.insert(key, credit::STARTING);
+                    closed.push((key, Some(credit::STARTING)));
+                }
+            }
+        }
         drop(state);
         let old = std::mem::replace(&mut self.reported, shares);
         let removed = old.keys().filter(|key| !self.reported.contains_key(key));
@@ -276,6 +304,7 @@ impl UpstreamWindows {
         let changed = changed.filter(|(key, window)| old.get(key) != Some(window));
         removed
             .map(|key| (*key, None))
+            .chain(closed)
             .chain(changed.map(|(key, window)| (*key, Some(*window))))
             .collect()
     }
@@ -352,6 +381,21 @@ mod tests {
             limit = changes(&mut gateway).pop().or(limit);
             assert_eq!(limit, Some((0, Some(window(expected)))), "{batches} {is_idle}");
         }
+    }
+
+    #[test]
+    fn only_other_agents_see_a_window_close_and_open_again() {
+        let windows = Windows::default();
+        set(&windows, 0, &[0, 1], 12);
+        let mut upstreams =
+            [Upstream::Agent, Upstream::Gateway, Upstream::Local].map(|it| windows.subscribe(it));
+        let [first, ..] = upstreams.each_mut().map(changes);
+        windows.reopen(key(1, 0));
+        set(&windows, 0, &[0, 1], 12);
+        let expected = [vec![(0, Some(credit::STARTING)), first[0]], vec![], vec![]];
+        assert_eq!(upstreams.each_mut().map(changes), expected);
+        set(&windows, 0, &[0, 1], 24);
+        assert_eq!(changes(&mut upstreams[0]), [(0, Some(window(8)))]);
     }
 
     #[test]

@@ -88,6 +88,11 @@ impl Pool {
     }
 
     pub(crate) fn set_peers(&self, peers: Peers) {
+        // Agents prefer their own nodes, so a trial could wait here for as long as the load is low.
+        let awaits_trial = |it: &Arc<Worker>| it.access() == Access::Trial && it.is_unused();
+        if peers.tally.successes > 0 && self.state.lock().ready.iter().any(awaits_trial) {
+            self.windows.reopen(self.stage);
+        }
         self.health.outliers.lock().set_peers(peers, Instant::now());
         self.review_soon();
     }
