@@ -201,7 +201,7 @@ def test_each_node_applies_the_selectors_for_its_system(node):
     text = f"dependencies:\n- sel({own}): libgl1\n- sel({other}): [absent, python=3.99]\n"
     node.serve(conda=node.write("environment.yml", text).name)
     assert node.ask("run('tool')") == "1"
-    assert f"absent # [{other}]" in node.mosectl("describe", "app")
+    assert f"absent # [{other}]" in node.mosectl("describe", "app", "--output=json")
 
 
 def test_mistakes_are_reported_with_their_place(node):
