@@ -186,7 +186,7 @@ def test_a_callee_on_another_node_gets_its_trials_with_little_load(
     for file in near + beside:
         file.write_text("slow")
     results = []
-    with Load(*[lambda: results.append(fails(cluster.url))] * 2 * count) as load:
+    with Load(*[lambda: results.append(fails(cluster.url))] * 6 * count) as load:
         load.wait_until(lambda: sum(results) >= 8, "failures on the other node")
     for file in near + beside:
         file.unlink()

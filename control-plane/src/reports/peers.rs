@@ -29,7 +29,9 @@ struct Report {
 }
 
 impl PeerReports {
-    /// Records the report of a node, and returns the sum of the others. An idle node without doubts needs none.
+    /// Records the report of a node, and returns the sum of the others, unless the stage is idle and the node can take over.
+    ///
+    /// Even an idle node needs their successes, because these make the trials of its replicas due.
     pub(crate) fn exchange(
         &mut self,
         node: &NodeId,
@@ -50,7 +52,7 @@ impl PeerReports {
                 total,
             },
         );
-        if peers.can_take_over && peers.rate == 0.0 {
+        if peers.can_take_over && peers.rate == 0.0 && tally.is_none_or(|it| it.successes == 0) {
             return None;
         }
         let others = stage
