@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import statistics
 import sys
 import time
 from collections.abc import Iterator
@@ -167,30 +168,28 @@ def test_the_only_replica_of_a_node_is_compared_with_other_nodes(cluster: Cluste
 
 @pytest.mark.long
 @pytest.mark.parametrize("count", [2, 4], ids=["alone", "beside-a-healthy-one"])
-def test_a_callee_on_another_node_gets_its_trials_with_little_load(
-    cluster: Cluster, tmp_path: Path, count: int
-) -> None:
+@pytest.mark.parametrize(("entry", "batch_size"), [("caller", 1), ("caller", 2), ("model", 2)])
+def test_a_replica_gets_its_trials_while_another_node_is_preferred(cluster, tmp_path, entry, batch_size, count):
     caller = {"worker": "flaky:Caller", "calls": {"callee": "model"}, "node_selector": {"node": "agent-1"}}
-    model = {"worker": "flaky:Batches", "replicas": count, "max_batch_size": 2, "max_wait": "1ms"}
-    env = [{"FAULT": str(tmp_path / str(number + 1))} for number in range(count)]
-    stages = [{"name": "caller", "env": {"FAULT": "none"}, **caller}, {"name": "model", "env": env, **model}]
-    routes = [{"path": "/inference", "stages": ["caller"]}]
+    model = {"worker": "flaky:Batches", "replicas": count, "max_batch_size": batch_size, "max_wait": "1ms"}
+    model["env"] = [{"FAULT": str(tmp_path / str(number + 1))} for number in range(count)]
+    stages = [{"name": "caller", "env": {"FAULT": "none"}, **caller}] * (entry == "caller") + [
+        {"name": "model", **model}
+    ]
+    routes = [{"path": "/inference", "stages": [entry]}]
     cluster.deploy({"pipeline": "test", "source": SOURCE, "stages": stages, "routes": routes})
-    near, (far, *beside) = (
-        [tmp_path / str(each["replica"]) for each in replicas(cluster, stage="model", node=node)]
-        for node in ("agent-1", "agent-2")
-    )
-    assert len(near) == count // 2
-    far.write_text("raise")
-    # Calls leave their node only while its replicas are busy.
-    for file in near + beside:
-        file.write_text("slow")
+    nodes = {str(each["replica"]): each["node"] for each in replicas(cluster, stage="model")}
+    preferred = statistics.mode(nodes[call(f"{cluster.url}/inference", "a")[0]] for _ in range(20))
+    broken = next(name for name in nodes if nodes[name] != preferred)
+    # Requests reach that replica only while the others are busy.
+    for name in nodes:
+        (tmp_path / name).write_text("raise" if name == broken else "slow")
     results = []
-    with Load(*[lambda: results.append(fails(cluster.url))] * 6 * count) as load:
-        load.wait_until(lambda: sum(results) >= 8, "failures on the other node")
-    for file in near + beside:
-        file.unlink()
+    with Load(*[lambda: results.append(fails(cluster.url, "a"))] * 6 * count) as load:
+        load.wait_until(lambda: sum(results) >= 4 * batch_size, "failures on the other node")
+    for name in nodes.keys() - {broken}:
+        (tmp_path / name).unlink()
     with traffic(cluster.url) as load:
-        load.wait_until(lambda: replicas(cluster, node="agent-2", failing=True), "a failing replica")
-        far.unlink()
+        load.wait_until(lambda: replicas(cluster, replica=int(broken), failing=True), "a failing replica")
+        (tmp_path / broken).unlink()
         load.wait_until(lambda: not replicas(cluster, failing=True), "its recovery")

@@ -124,6 +124,17 @@ mod tests {
                 "{node} at {second}"
             );
         }
+        let idle = Peers {
+            can_take_over: true,
+            ..Peers::default()
+        };
+        let (mut busy, now) = (idle, start + Duration::from_secs(5));
+        busy.tally.successes = 7;
+        reports.exchange(&node_id("b"), key, busy, now);
+        for expected in [Some(busy.tally), None] {
+            let others = reports.exchange(&node_id("a"), key, idle, now);
+            assert_eq!(others.map(|it| it.tally), expected);
+        }
         reports.forget_old(start + Duration::from_secs(9));
         assert!(reports.stages.is_empty());
     }

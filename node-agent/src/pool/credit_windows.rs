@@ -142,12 +142,11 @@ impl Windows {
         });
     }
 
-    /// Closes the window for other agents and opens it again. Each then sends a batch, even if its own node is free.
+    /// Closes and opens the window for the upstreams that may prefer another node. Each then sends a batch here.
     pub(crate) fn reopen(&self, key: StageKey) {
         self.0.send_if_modified(|state| {
             // With affinity, the key decides, and a closed window would move it.
-            let stage = state.stages.get_mut(&key);
-            let stage = stage.filter(|stage| stage.is_for_agents && !stage.has_homes);
+            let stage = state.stages.get_mut(&key).filter(|stage| !stage.has_homes);
             stage.map(|stage| stage.reopenings += 1).is_some()
         });
     }
@@ -288,13 +287,17 @@ impl UpstreamWindows {
             }
         }
         let mut closed = Vec::new();
-        if self.upstream == Upstream::Agent {
-            self.reopenings.retain(|key, _| state.stages.contains_key(key));
-            for (&key, stage) in state.stages.iter().filter(|(_, stage)| stage.reopenings > 0) {
-                if self.reopenings.insert(key, stage.reopenings) != Some(stage.reopenings) {
-                    self.reported.insert(key, credit::STARTING);
-                    closed.push((key, Some(credit::STARTING)));
-                }
+        self.reopenings.retain(|key, _| state.stages.contains_key(key));
+        for (&key, stage) in state.stages.iter().filter(|(_, stage)| stage.reopenings > 0) {
+            let is_new = self.reopenings.insert(key, stage.reopenings) != Some(stage.reopenings);
+            let prefers_one_node = match self.upstream {
+                Upstream::Gateway => shares[&key].offer.is_some(),
+                Upstream::Agent => stage.is_for_agents,
+                Upstream::Local => false,
+            };
+            if is_new && prefers_one_node {
+                self.reported.insert(key, credit::STARTING);
+                closed.push((key, Some(credit::STARTING)));
             }
         }
         drop(state);
@@ -384,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn only_other_agents_see_a_window_close_and_open_again() {
+    fn a_window_without_an_offer_reopens_only_for_other_agents() {
         let windows = Windows::default();
         set(&windows, 0, &[0, 1], 12);
         let mut upstreams =

@@ -88,7 +88,7 @@ impl Pool {
     }
 
     pub(crate) fn set_peers(&self, peers: Peers) {
-        // Agents prefer their own nodes, so a trial could wait here for as long as the load is low.
+        // Upstreams may prefer another node, so a trial could wait here for as long as the load is low.
         let awaits_trial = |it: &Arc<Worker>| it.access() == Access::Trial && it.is_unused();
         if peers.tally.successes > 0 && self.state.lock().ready.iter().any(awaits_trial) {
             self.windows.reopen(self.stage);

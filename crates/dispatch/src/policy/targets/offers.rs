@@ -55,7 +55,8 @@ impl<T: Clone> Targets<T> {
         !self.offers.is_empty()
     }
 
-    /// Picks the first target with an idle worker, or the only target. As for batches, the local one is preferred.
+    /// Picks the first target with an idle worker, or the only target. As for batches, one that has rested
+    /// comes first, and then the local one.
     ///
     /// `only_completes`: whether the part must fit into a credit that earlier parts already use.
     pub(crate) fn pick_for_part(&self, batch_size: usize, only_completes: bool) -> Option<PartTarget> {
@@ -77,8 +78,8 @@ impl<T: Clone> Targets<T> {
         }
         let offers = self.offers.iter().enumerate();
         let offers = offers.take_while(|&(index, &(offer, ..))| index == 0 || offer != Offer::Busy);
-        self.local
-            .into_iter()
+        (self.returned.iter().copied())
+            .chain(self.local)
             .chain(offers.map(|(_, &(.., id))| id))
             .find_map(check)
     }
@@ -86,7 +87,9 @@ impl<T: Clone> Targets<T> {
     /// Records that a part is sent to a target. Returns the number of requests in all of its parts.
     pub(crate) fn start_part(&mut self, id: TargetId, requests: usize, batch_size: usize) -> usize {
         let mut unfinished = 0;
+        self.returned.remove(&id);
         self.change(id, |entry| {
+            entry.has_had_batch = true;
             entry.parts.requests += requests;
             entry.parts.batches = entry.parts.requests.div_ceil(batch_size);
             entry.has_reported_idle = false;

@@ -108,6 +108,25 @@ fn a_target_that_has_rested_gets_one_batch_before_the_local_one() {
 }
 
 #[test]
+fn a_target_that_has_rested_gets_one_part_before_the_local_one() {
+    let mut targets = Targets::default();
+    let offering = Window {
+        offer: Some(mosec_wire::Offer::Open),
+        ..window(1, 2)
+    };
+    targets.set(A, (), true, offering);
+    targets.set(B, (), false, offering);
+    targets.start_part(B, 1, 4);
+    targets.finish_part(B, 1, 4);
+    targets.set(B, (), false, STARTING);
+    targets.set(B, (), false, offering);
+    for expected in [B, A] {
+        assert_eq!(targets.pick_for_part(4, false).map(|it| it.id), Some(expected));
+        targets.start_part(expected, 1, 4);
+    }
+}
+
+#[test]
 fn a_reported_idle_replica_is_preferred_until_the_next_batch() {
     let mut targets = targets([(A, 1, 9, 0), (B, 1, 9, 0), (C, 1, 9, 0)]);
     targets.report_idle(B);
