@@ -73,7 +73,9 @@ impl<T: Clone> Targets<T> {
         };
         let local = self.local.and_then(|id| self.entries.get(&id));
         let is_idle = |entry: &Entry<T>| entry.rank().is_some_and(|rank| rank != Rank::Busy);
-        if local.is_some_and(|local| local.window.offer.is_none() && is_idle(local)) {
+        let needs_batch = |entry: &Entry<T>| entry.window.offer.is_none() && is_idle(entry);
+        let returned = self.returned.iter().map(|id| &self.entries[id]);
+        if local.is_some_and(is_idle) && returned.chain(local).any(needs_batch) {
             return None;
         }
         let offers = self.offers.iter().enumerate();

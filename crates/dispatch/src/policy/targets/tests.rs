@@ -119,6 +119,9 @@ fn a_target_that_has_rested_gets_one_part_before_the_local_one() {
     targets.start_part(B, 1, 4);
     targets.finish_part(B, 1, 4);
     targets.set(B, (), false, STARTING);
+    // Without an offer, it gets a whole batch.
+    targets.set(B, (), false, window(1, 2));
+    assert!(targets.pick_for_part(4, false).is_none());
     targets.set(B, (), false, offering);
     for expected in [B, A] {
         assert_eq!(targets.pick_for_part(4, false).map(|it| it.id), Some(expected));
