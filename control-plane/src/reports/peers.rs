@@ -31,7 +31,7 @@ struct Report {
 impl PeerReports {
     /// Records the report of a node, and returns the sum of the others, unless the stage is idle and the node can take over.
     ///
-    /// Even an idle node needs their successes, because these make the trials of its replicas due.
+    /// Even an idle node needs their results, because the trials of its replicas depend on them.
     pub(crate) fn exchange(
         &mut self,
         node: &NodeId,
@@ -52,7 +52,7 @@ impl PeerReports {
                 total,
             },
         );
-        if peers.can_take_over && peers.rate == 0.0 && tally.is_none_or(|it| it.successes == 0) {
+        if peers.can_take_over && peers.rate == 0.0 && tally.is_none_or(|it| it.total() == 0) {
             return None;
         }
         let others = stage

@@ -71,8 +71,8 @@ struct StageWindow {
     /// Whether a route has this stage and another. Narrow windows would stall the stages that wait for each other.
     is_in_chain: bool,
     is_backed_up: bool,
-    /// Number of calls of [`Windows::reopen`].
-    reopenings: u64,
+    /// Number of calls of [`Windows::invite`].
+    invitations: u64,
     /// As in [`Sharing::is_mixed`](mosec_dispatch::sharing::Sharing::is_mixed).
     is_mixed: bool,
 }
@@ -92,8 +92,8 @@ pub(crate) struct UpstreamWindows {
     link: Option<usize>,
     changes: watch::Receiver<State>,
     reported: BTreeMap<StageKey, Window>,
-    /// The last known [`StageWindow::reopenings`].
-    reopenings: BTreeMap<StageKey, u64>,
+    /// The last known [`StageWindow::invitations`].
+    invitations: BTreeMap<StageKey, u64>,
     gets_offers: bool,
 }
 
@@ -111,7 +111,7 @@ impl Windows {
                 .iter()
                 .any(|route| route.stages.len() > 1 && route.stages.contains(&key.stage)),
             is_backed_up: false,
-            reopenings: 0,
+            invitations: 0,
             window,
             is_mixed,
             is_for_gateways: Upstream::Gateway.sends_to(spec, key.stage),
@@ -126,7 +126,7 @@ impl Windows {
         };
         self.0.send_if_modified(|state| {
             if let Some(old) = state.stages.get(&key) {
-                (stage.is_backed_up, stage.reopenings) = (old.is_backed_up, old.reopenings);
+                (stage.is_backed_up, stage.invitations) = (old.is_backed_up, old.invitations);
             }
             state.stages.insert(key, stage) != Some(stage)
         });
@@ -142,12 +142,12 @@ impl Windows {
         });
     }
 
-    /// Closes and opens the window for the upstreams that may prefer another node. Each then sends a batch here.
-    pub(crate) fn reopen(&self, key: StageKey) {
+    /// Sends a [`credit::INVITATION`] to the upstreams that may prefer another node.
+    pub(crate) fn invite(&self, key: StageKey) {
         self.0.send_if_modified(|state| {
-            // With affinity, the key decides, and a closed window would move it.
+            // With affinity, the key decides.
             let stage = state.stages.get_mut(&key).filter(|stage| !stage.has_homes);
-            stage.map(|stage| stage.reopenings += 1).is_some()
+            stage.map(|stage| stage.invitations += 1).is_some()
         });
     }
 
@@ -182,7 +182,7 @@ impl Windows {
             link: None,
             changes,
             reported: BTreeMap::new(),
-            reopenings: BTreeMap::new(),
+            invitations: BTreeMap::new(),
             gets_offers: true,
         }
     }
@@ -255,7 +255,7 @@ impl UpstreamWindows {
     }
 
     /// Waits for a change, and returns the windows that differ from the last ones. Those of removed stages are `None`. The
-    /// first call returns all windows. A [reopened](Windows::reopen) one appears twice.
+    /// first call returns all windows. A window is also repeated after an [invitation](Windows::invite).
     ///
     /// # Cancel safety
     ///
@@ -286,18 +286,18 @@ impl UpstreamWindows {
                 share.limit += count;
             }
         }
-        let mut closed = Vec::new();
-        self.reopenings.retain(|key, _| state.stages.contains_key(key));
-        for (&key, stage) in state.stages.iter().filter(|(_, stage)| stage.reopenings > 0) {
-            let is_new = self.reopenings.insert(key, stage.reopenings) != Some(stage.reopenings);
+        let mut invitations = Vec::new();
+        self.invitations.retain(|key, _| state.stages.contains_key(key));
+        for (&key, stage) in state.stages.iter().filter(|(_, stage)| stage.invitations > 0) {
+            let is_new = self.invitations.insert(key, stage.invitations) != Some(stage.invitations);
             let prefers_one_node = match self.upstream {
                 Upstream::Gateway => shares[&key].offer.is_some(),
                 Upstream::Agent => stage.is_for_agents,
                 Upstream::Local => false,
             };
             if is_new && prefers_one_node {
-                self.reported.insert(key, credit::STARTING);
-                closed.push((key, Some(credit::STARTING)));
+                self.reported.insert(key, credit::INVITATION);
+                invitations.push((key, Some(credit::INVITATION)));
             }
         }
         drop(state);
@@ -307,7 +307,7 @@ impl UpstreamWindows {
         let changed = changed.filter(|(key, window)| old.get(key) != Some(window));
         removed
             .map(|key| (*key, None))
-            .chain(closed)
+            .chain(invitations)
             .chain(changed.map(|(key, window)| (*key, Some(*window))))
             .collect()
     }
@@ -387,15 +387,15 @@ mod tests {
     }
 
     #[test]
-    fn a_window_without_an_offer_reopens_only_for_other_agents() {
+    fn a_stage_without_an_offer_invites_only_other_agents() {
         let windows = Windows::default();
         set(&windows, 0, &[0, 1], 12);
         let mut upstreams =
             [Upstream::Agent, Upstream::Gateway, Upstream::Local].map(|it| windows.subscribe(it));
         let [first, ..] = upstreams.each_mut().map(changes);
-        windows.reopen(key(1, 0));
+        windows.invite(key(1, 0));
         set(&windows, 0, &[0, 1], 12);
-        let expected = [vec![(0, Some(credit::STARTING)), first[0]], vec![], vec![]];
+        let expected = [vec![(0, Some(credit::INVITATION)), first[0]], vec![], vec![]];
         assert_eq!(upstreams.each_mut().map(changes), expected);
         set(&windows, 0, &[0, 1], 24);
         assert_eq!(changes(&mut upstreams[0]), [(0, Some(window(8)))]);

@@ -91,7 +91,7 @@ impl Pool {
         // Upstreams may prefer another node, so a trial could wait here for as long as the load is low.
         let awaits_trial = |it: &Arc<Worker>| it.access() == Access::Trial && it.is_unused();
         if peers.tally.successes > 0 && self.state.lock().ready.iter().any(awaits_trial) {
-            self.windows.reopen(self.stage);
+            self.windows.invite(self.stage);
         }
         self.health.outliers.lock().set_peers(peers, Instant::now());
         self.review_soon();

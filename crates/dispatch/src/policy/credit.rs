@@ -30,6 +30,10 @@ pub const STARTING: Window = Window {
     offer: None,
 };
 
+/// Asks for the next batch, because a replica waits for its trial (ADR 77). The real window follows at once, because
+/// upstreams up to release 0.3 treat this one as closed.
+pub const INVITATION: Window = Window { limit: 2, ..STARTING };
+
 /// Returns how many batches one replica may have: the running one and those that are prefetched.
 ///
 /// `batch_time`: duration of a batch at this replica, `None` before the first one. `batch_bytes`: size of the payloads of

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use self::offers::{OfferKey, Parts};
 use crate::policy::affinity::{self, Candidate};
 use crate::policy::batch::Availability;
-use crate::policy::credit::{Load, STARTING};
+use crate::policy::credit::{INVITATION, Load, STARTING};
 
 /// Identifies a target. Unique within the process, also among targets that no longer exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -55,8 +55,8 @@ pub(crate) struct Targets<T> {
     /// The targets that may receive a batch now, by [`Rank`].
     available: [Vec<TargetId>; RANKS],
     local: Option<TargetId>,
-    /// The targets that have opened their windows again after a rest, and have had no batch since then.
-    returned: BTreeSet<TargetId>,
+    /// The targets that have sent an [`INVITATION`], and have had no batch since then.
+    inviting: BTreeSet<TargetId>,
     /// The targets that accept parts, best first.
     offers: BTreeSet<OfferKey>,
     /// Targets that get no batches until a certain time, in the order in which they were paused.
@@ -72,7 +72,6 @@ struct Entry<T> {
     parts: Parts,
     paused_until: Option<Instant>,
     has_reported_idle: bool,
-    has_had_batch: bool,
     /// Rank and index in [`Targets::available`].
     position: Option<(Rank, usize)>,
 }
@@ -135,7 +134,7 @@ impl<T> Default for Targets<T> {
             entries: FxHashMap::default(),
             available: Default::default(),
             local: None,
-            returned: BTreeSet::new(),
+            inviting: BTreeSet::new(),
             offers: BTreeSet::new(),
             paused: VecDeque::new(),
             total: Load::default(),
@@ -151,18 +150,22 @@ impl<T: Clone> Targets<T> {
         } else if self.local == Some(id) {
             self.local = None;
         }
-        let entry = self.entries.entry(id).or_insert_with(|| Entry {
+        self.entries.entry(id).or_insert_with(|| Entry {
             target,
             window: Window::default(),
             batch_sizes: VecDeque::new(),
             parts: Parts::default(),
             paused_until: None,
             has_reported_idle: false,
-            has_had_batch: false,
             position: None,
         });
-        if entry.has_had_batch && entry.window == STARTING && window.replicas > 0 && !is_local {
-            self.returned.insert(id);
+        if window == INVITATION {
+            self.inviting.insert(id);
+            return;
+        }
+        if window.replicas == 0 {
+            // Another upstream has sent the trial.
+            self.inviting.remove(&id);
         }
         self.change(id, |entry| entry.window = window);
     }
@@ -176,7 +179,7 @@ impl<T: Clone> Targets<T> {
         });
         self.offers.retain(|&(.., other)| other != id);
         self.entries.remove(&id);
-        self.returned.remove(&id);
+        self.inviting.remove(&id);
         self.local = self.local.filter(|local| *local != id);
     }
 
@@ -251,7 +254,7 @@ impl<T: Clone> Targets<T> {
         if local_rank.is_some_and(|rank| (rank == Rank::Busy) == (availability == Availability::Busy)) {
             // With little load, a replica that has failed on another node would otherwise never get its trial.
             let is_free = |id: &TargetId| self.entries[id].rank().is_some_and(|rank| rank != Rank::Busy);
-            return self.returned.iter().copied().find(is_free).or(self.local);
+            return self.inviting.iter().copied().find(is_free).or(self.local);
         }
         let maybe_idle = &self.available[Rank::MaybeIdle as usize];
         let best = match draws[2] % CHOICES_PER_PROBE {
@@ -338,9 +341,8 @@ impl<T: Clone> Targets<T> {
 
     /// Records that a batch is sent to a target.
     pub(crate) fn start_batch(&mut self, id: TargetId, requests: usize) {
-        self.returned.remove(&id);
+        self.inviting.remove(&id);
         self.change(id, |entry| {
-            entry.has_had_batch = true;
             entry.batch_sizes.push_back(requests);
             entry.parts.was_returned = false;
             entry.has_reported_idle = false;

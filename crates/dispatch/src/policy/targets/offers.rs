@@ -55,7 +55,7 @@ impl<T: Clone> Targets<T> {
         !self.offers.is_empty()
     }
 
-    /// Picks the first target with an idle worker, or the only target. As for batches, one that has rested
+    /// Picks the first target with an idle worker, or the only target. As for batches, one that waits for a trial
     /// comes first, and then the local one.
     ///
     /// `only_completes`: whether the part must fit into a credit that earlier parts already use.
@@ -74,13 +74,13 @@ impl<T: Clone> Targets<T> {
         let local = self.local.and_then(|id| self.entries.get(&id));
         let is_idle = |entry: &Entry<T>| entry.rank().is_some_and(|rank| rank != Rank::Busy);
         let needs_batch = |entry: &Entry<T>| entry.window.offer.is_none() && is_idle(entry);
-        let returned = self.returned.iter().map(|id| &self.entries[id]);
-        if local.is_some_and(is_idle) && returned.chain(local).any(needs_batch) {
+        let inviting = self.inviting.iter().map(|id| &self.entries[id]);
+        if local.is_some_and(is_idle) && inviting.chain(local).any(needs_batch) {
             return None;
         }
         let offers = self.offers.iter().enumerate();
         let offers = offers.take_while(|&(index, &(offer, ..))| index == 0 || offer != Offer::Busy);
-        (self.returned.iter().copied())
+        (self.inviting.iter().copied())
             .chain(self.local)
             .chain(offers.map(|(_, &(.., id))| id))
             .find_map(check)
@@ -89,9 +89,8 @@ impl<T: Clone> Targets<T> {
     /// Records that a part is sent to a target. Returns the number of requests in all of its parts.
     pub(crate) fn start_part(&mut self, id: TargetId, requests: usize, batch_size: usize) -> usize {
         let mut unfinished = 0;
-        self.returned.remove(&id);
+        self.inviting.remove(&id);
         self.change(id, |entry| {
-            entry.has_had_batch = true;
             entry.parts.requests += requests;
             entry.parts.batches = entry.parts.requests.div_ceil(batch_size);
             entry.has_reported_idle = false;

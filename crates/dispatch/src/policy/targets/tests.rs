@@ -79,25 +79,21 @@ fn the_local_target_comes_before_others_with_the_same_availability() {
 }
 
 #[test]
-fn a_target_that_has_rested_gets_one_batch_before_the_local_one() {
+fn an_inviting_target_gets_one_batch_before_the_local_one() {
     let mut targets = Targets::default();
     targets.set(A, (), true, window(1, 2));
-    // The first start is no rest.
-    for expected in [A, B, B] {
-        targets.set(B, (), false, STARTING);
-        assert_eq!(targets.pick(DRAWS[0]), Some(A));
+    // The end of a rest is no invitation, and a new rest withdraws one.
+    for (windows, expected) in [
+        (&[STARTING][..], A),
+        (&[INVITATION], B),
+        (&[INVITATION, STARTING], A),
+    ] {
+        windows.iter().for_each(|&it| targets.set(B, (), false, it));
         targets.set(B, (), false, window(1, 2));
-        assert_eq!(targets.pick(DRAWS[0]), Some(expected));
-        targets.start_batch(B, 1);
-        targets.finish_batch(B, 1);
-        assert_eq!(targets.pick(DRAWS[0]), Some(A));
+        assert_eq!(targets.pick(DRAWS[0]), Some(expected), "{windows:?}");
     }
-    // Two nodes that return together each get a batch.
     for id in [B, C] {
-        targets.set(id, (), false, window(1, 2));
-        targets.start_batch(id, 1);
-        targets.finish_batch(id, 1);
-        targets.set(id, (), false, STARTING);
+        targets.set(id, (), false, INVITATION);
         targets.set(id, (), false, window(1, 2));
     }
     for expected in [B, C, A] {
@@ -108,17 +104,14 @@ fn a_target_that_has_rested_gets_one_batch_before_the_local_one() {
 }
 
 #[test]
-fn a_target_that_has_rested_gets_one_part_before_the_local_one() {
+fn an_inviting_target_gets_one_part_before_the_local_one() {
     let mut targets = Targets::default();
     let offering = Window {
         offer: Some(mosec_wire::Offer::Open),
         ..window(1, 2)
     };
     targets.set(A, (), true, offering);
-    targets.set(B, (), false, offering);
-    targets.start_part(B, 1, 4);
-    targets.finish_part(B, 1, 4);
-    targets.set(B, (), false, STARTING);
+    targets.set(B, (), false, INVITATION);
     // Without an offer, it gets a whole batch.
     targets.set(B, (), false, window(1, 2));
     assert!(targets.pick_for_part(4, false).is_none());
