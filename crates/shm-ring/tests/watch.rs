@@ -211,7 +211,8 @@ fn each_item_has_the_headers_of_its_request() {
 #[test]
 fn python_reads_the_same_clock() {
     let before = now_micros();
-    let mut python = std::process::Command::new("python3");
+    // On macOS, `python3` may be older than 3.10, whose clock starts with each process.
+    let mut python = std::process::Command::new(std::env::var("PYTHON").unwrap_or_else(|_| "python3".into()));
     python.args(["-c", "import time; print(time.monotonic_ns() // 1000)"]);
     let output = String::from_utf8(python.output().unwrap().stdout).unwrap();
     assert!((before..=now_micros()).contains(&output.trim().parse::<u64>().unwrap()));
