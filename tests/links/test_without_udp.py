@@ -1,5 +1,7 @@
 """Nodes serve without UDP, and while it comes and goes."""
 
+import contextlib
+
 import pytest
 from kit import HOST, ROOT, TIMEOUT, Cluster, Load, call
 from links import traffic
@@ -53,6 +55,29 @@ def test_requests_move_to_tcp_before_the_link_fails_if_udp_stops_in_one_directio
                 gateway = cluster.daemons["gateway-1"]
                 assert gateway.log_fields("link is up")[-1]["transport"] == "tcp"
                 assert not gateway.log_fields("link lost")
+
+
+@pytest.mark.parametrize("direction", ["both", "incoming"])
+def test_a_websocket_and_a_stream_continue_if_udp_stops(direction):
+    with contextlib.ExitStack() as udp, Cluster() as cluster:
+        udp.enter_context(traffic.udp_allowed(HOST))
+        cluster.start_gateway(1, "--job-store=jobs.db")
+        cluster.start(gateways=0)
+        traffic.deploy_every_kind(cluster, "agent-1", "agent-1")
+        traffic.wait_for_links(cluster, "agent-1", quic=1)
+        with traffic.open_websocket(cluster) as socket, traffic.open_echo(f"{cluster.url}/engine/echo", 2) as echo:
+            assert echo(b"a") == b"a"
+            if direction == "both":
+                udp.close()
+            else:
+                udp.enter_context(traffic.incoming_udp_dropped(cluster.addresses["agent-1"]))
+            for text in "b" * 100_000, "c":
+                socket.send(text)
+                assert socket.recv(TIMEOUT) == text.upper()
+            assert echo(b"d") == b"d"
+            traffic.check_every_kind(cluster)
+            traffic.wait_for_links(cluster, "agent-1", tcp=1)
+        assert not cluster.daemons["gateway-1"].log_fields("link lost")
 
 
 @pytest.mark.long

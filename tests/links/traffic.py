@@ -1,6 +1,7 @@
 """Sends each kind of traffic over the links of a cluster, in the network of `without-udp`."""
 
 import contextlib
+import functools
 import os
 import random
 import subprocess
@@ -73,6 +74,21 @@ def echoes_while_sending(url, size):
         assert response.status == 200, received
         sent.result()
     return received == body
+
+
+@contextlib.contextmanager
+def open_echo(url, size):
+    """Starts one request of `size` bytes. Yields a function that sends some of them, and returns their echo."""
+    parts = urlsplit(url)
+    with contextlib.closing(HTTPConnection(parts.netloc, timeout=TIMEOUT)) as connection:
+        connection.request("POST", parts.path, headers={"content-length": str(size)})
+        send, response = connection.sock.sendall, functools.cache(connection.getresponse)
+
+        def echo(data):
+            send(data)
+            return response().read(len(data))
+
+        yield echo
 
 
 def check_every_kind(cluster):

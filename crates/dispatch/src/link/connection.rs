@@ -140,7 +140,8 @@ async fn receive(
                     // Each check repeats this, because another node may have become ready.
                     link.recall_requests();
                     linked = None;
-                } else {
+                } else if !outdated.is_cancelled() {
+                    // Otherwise, a link that responds again through its detour would hide the transport of its successor.
                     let outages = &registry.metrics().outages;
                     linked.get_or_insert_with(|| Linked::begin(outages, &link.node, link.sender.is_tcp_only()));
                 }

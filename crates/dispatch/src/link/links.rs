@@ -161,15 +161,14 @@ async fn use_link(
 ) -> Option<LinkEnd> {
     let mut switches = 0;
     let ended = loop {
-        let transport = if connection.sender.is_tcp_only() {
-            "tcp"
-        } else {
-            "quic"
-        };
+        let is_tcp_only = connection.sender.is_tcp_only();
+        let transport = if is_tcp_only { "tcp" } else { "quic" };
         tracing::info!(node = %node.id, address = node.address, transport, "link is up");
         let outdated = connection.outdated.clone();
         let successor = connect.successor(node.clone(), connection.sender.clone(), switches);
-        let successor = stop.idle.run_until_cancelled(successor);
+        // A link that is no longer needed stays on TCP. But if its UDP stops, its last streams still need the detour.
+        let unneeded = if is_tcp_only { &stop.idle } else { &stop.now };
+        let successor = unneeded.run_until_cancelled(successor);
         let (registry, node, stop) = (registry.clone(), node.id.clone(), stop.clone());
         let running = tokio::spawn(async move { run(connection, &registry, &node, &stop).await });
         connection = tokio::select! {

@@ -267,6 +267,21 @@ async fn a_link_finishes_its_requests_beside_its_successor() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_link_over_udp_still_gets_a_successor_when_it_is_no_longer_needed() {
+    let (mut bench, mut old) = Bench::connected(1);
+    let outcome = bench.submit(1);
+    let running = old.batch().await;
+    bench.links.set_nodes([]);
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    let mut new = bench.connect();
+    bench.connector.1.notify_one();
+    assert_eq!(new.next().await, None);
+    old.respond(&running, [response(0)]);
+    assert_eq!(code(outcome).await, ErrorCode::Ok);
+    assert_eq!(old.next().await, None);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_closed_link_rejects_batches_without_counting_a_loss() {
     let bench = Bench::new(1);
     let (connection, _agent) = in_memory();

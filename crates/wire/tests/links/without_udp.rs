@@ -8,10 +8,10 @@ use std::time::Duration;
 use mosec_wire::LinkError;
 use mosec_wire::link::transport::{ALPN, CloseCode, Connection, QuicConnector, QuicListener, Settings};
 use mosec_wire::tls::{ClusterCa, Identity, Role, client_config, server_config};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional, split};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -207,6 +207,46 @@ async fn links_move_to_udp_when_it_works_and_back_when_it_stops() {
             link = successor.await;
             assert_eq!(link.sender.is_tcp_only(), !has_udp);
         }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn tunnels_continue_through_a_detour_which_ends_with_its_link() {
+    bounded_transfer(async {
+        let mut network = Network::start(Settings::default()).await;
+        network.max_udp_bytes.store(usize::MAX, Relaxed);
+        let pair = network.connect().await;
+        assert!(!pair.upstream.sender.is_tcp_only());
+        let mut tunnel = pair.agent.sender.open_own_tunnel(1, 0).await.unwrap();
+        tunnel.write_all(b"start").await.unwrap();
+        let mut incoming = pair.upstream.tunnels.accept().await.stream;
+        incoming.read_exact(&mut [0; 5]).await.unwrap();
+
+        // Both ends fill their congestion windows before the detour opens.
+        network.max_udp_bytes.store(0, Relaxed);
+        let data = pattern(1, 4 << 20);
+        let exchanges = [tunnel, incoming].map(|stream| async {
+            let ((mut reader, mut writer), mut received) = (split(stream), vec![0; data.len()]);
+            tokio::try_join!(writer.write_all(&data), reader.read_exact(&mut received)).unwrap();
+            assert!(received == data);
+            (reader, writer)
+        });
+        let (connector, node) = (&network.connector, &pair.upstream.peer.name);
+        let successor = connector.successor(&network.address, node, &pair.upstream.sender, 0);
+        let (successor, _open) = tokio::join!(successor, futures_util::future::join_all(exchanges));
+        assert!(successor.sender.is_tcp_only());
+
+        // An attempt over UDP must not succeed through the detour, and must succeed beside it once UDP is back.
+        let mut next = std::pin::pin!(connector.successor(&network.address, node, &successor.sender, 0));
+        timeout(Duration::from_secs(2), &mut next).await.unwrap_err();
+        network.max_udp_bytes.store(usize::MAX, Relaxed);
+        assert!(!next.await.sender.is_tcp_only());
+
+        pair.upstream.sender.abort(CloseCode::Closed);
+        successor.sender.abort(CloseCode::Closed);
+        network.connections.close();
+        network.connections.wait().await;
     })
     .await;
 }

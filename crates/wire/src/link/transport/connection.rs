@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::close_code::{CloseCode, close, link_error};
 use super::config::{ALPN_WITH_PARTS, MAX_INLINE_BYTES, WRITE_TIMEOUT};
 use super::delivery::DeliveryCheck;
+use super::detour::Detours;
 use super::large_frame::{Arenas, read_only_frame};
 use super::peer_exit;
 use super::reader::{FrameReader, ReadError};
@@ -174,6 +175,11 @@ impl FrameSender {
     pub(super) fn acknowledgements(&self) -> Option<(std::net::SocketAddr, u64)> {
         let quic = self.quic.as_ref()?;
         Some((quic.remote_address(), quic.stats().frame_rx.acks))
+    }
+
+    /// Returns the QUIC connection and the detours of its socket, if this is an upstream's link over UDP.
+    pub(super) fn over_udp(&self) -> Option<(quinn::Connection, Arc<Detours>)> {
+        self.quic.clone().zip(self.tcp.detours.clone())
     }
 
     /// Records whether frames have stopped arriving in either direction. A silent link may get a successor.

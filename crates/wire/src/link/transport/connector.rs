@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::future::pending;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,8 +17,9 @@ use super::carrier::{self, Carrier};
 use super::close_code::{CloseCode, close_with_reason, link_error};
 use super::config::{ALPN, PeerConfigs, Settings, client_configs, is_loopback, set_max_packet_size};
 use super::connection::ConnectionParts;
+use super::detour::{self, Detours};
 use super::reader::{FrameReader, ReadError};
-use super::tcp::LinkTcp;
+use super::tcp::{LinkTcp, Stream};
 use super::trust::LinkTrust;
 use super::{Connection, FrameSender, SetupError, packets, socket, tcp};
 use crate::link::LinkError;
@@ -33,14 +34,16 @@ const MAX_UDP_PAUSE: Duration = Duration::from_secs(30);
 /// Maximum number of remembered addresses. After that, they are all forgotten, which only delays their next link.
 const MAX_TCP_ADDRESSES: usize = 4096;
 
-/// Connects to agents. All links over UDP share one socket.
+/// Connects to agents. Links over UDP share one socket, until one of them takes a detour.
 #[derive(Clone)]
 pub struct QuicConnector {
-    endpoint: Endpoint,
+    /// The endpoint for new links over UDP.
+    udp: Arc<Mutex<(Endpoint, Arc<Detours>)>>,
     identity: LiveIdentity,
     configs: PeerConfigs<quinn::ClientConfig>,
     tcp_connector: TlsConnector,
     carrier_connector: TlsConnector,
+    detour_connector: TlsConnector,
     /// Addresses whose last link used only TCP. UDP has no head start there.
     tcp_addresses: Arc<Mutex<HashSet<SocketAddr>>>,
     settings: Settings,
@@ -51,23 +54,18 @@ impl QuicConnector {
     /// Creates a connector with the identity of a gateway or an agent. Requires a tokio runtime.
     pub fn new(identity: impl Into<LiveIdentity>, settings: Settings) -> Result<Self, SetupError> {
         let socket = socket::open_any()?;
-        let socket_error = |source| SetupError::Socket {
-            address: (std::net::Ipv6Addr::UNSPECIFIED, 0).into(),
-            source,
-        };
         let receive_buffer_bytes = socket::receive_buffer_bytes(&socket).map_err(socket_error)?;
-        let mut config = EndpointConfig::default();
-        set_max_packet_size(&mut config)?;
-        let endpoint = packets::endpoint(config, None, socket).map_err(socket_error)?;
         let identity = identity.into();
-        let tls = tls::client_config(&identity, ALPN)?;
+        let tls =
+            |alpn| tls::client_config(&identity, alpn).map(|config| TlsConnector::from(Arc::new(config)));
         Ok(Self {
-            endpoint,
+            udp: Arc::new(Mutex::new(create_endpoint(socket)?)),
             configs: client_configs(identity.clone(), receive_buffer_bytes)?,
-            carrier_connector: TlsConnector::from(Arc::new(tls::client_config(&identity, carrier::ALPN)?)),
+            tcp_connector: tls(ALPN)?,
+            carrier_connector: tls(carrier::ALPN)?,
+            detour_connector: tls(detour::ALPN)?,
             tcp_addresses: Arc::default(),
             identity,
-            tcp_connector: TlsConnector::from(Arc::new(tls)),
             settings,
             receive_buffer_bytes,
         })
@@ -99,7 +97,9 @@ impl QuicConnector {
     }
 
     /// Waits until the other transport is better for `link`, and returns a new link that uses it. This is UDP as soon as it
-    /// works, or TCP if UDP has stopped. `switches`: the number of earlier successors for this node.
+    /// works, or TCP if UDP has stopped. In the second case, `link` continues through a detour.
+    ///
+    /// `switches`: the number of earlier successors for this node.
     pub async fn successor(
         &self,
         address: &str,
@@ -130,18 +130,35 @@ impl QuicConnector {
             // An agent that only pauses completes no handshake either, and afterwards it acknowledges packets again.
             let responds = timeout(
                 self.settings.connect_timeout,
-                tcp::connect_tls(peer, &self.carrier_connector),
+                tcp::connect_tls(peer, &self.detour_connector),
             );
             if is_stalled()
-                && responds.await.is_ok_and(|stream| stream.is_ok())
+                && let Ok(Ok(stream)) = responds.await
                 && is_stalled()
                 && let Ok(connection) = self.connect(address, Some(node)).await
                 && connection.sender.is_tcp_only()
             {
+                self.start_detour(link, stream);
                 return connection;
             }
         }
         pending().await
+    }
+
+    fn start_detour(&self, link: &FrameSender, stream: Stream) {
+        let Some((quic, detours)) = link.over_udp() else {
+            return;
+        };
+        // On the same socket, new links to this agent would take the detour too, and UDP would seem to work.
+        let mut udp = self.udp.lock();
+        if Arc::ptr_eq(&udp.1, &detours) {
+            match socket::open_any().and_then(create_endpoint) {
+                Ok(endpoint) => *udp = endpoint,
+                Err(error) => tracing::debug!(%error, "new links share the socket of a detour"),
+            }
+        }
+        // The task needs no owner, because it ends with the link.
+        tokio::spawn(detours.run_for(quic, stream));
     }
 
     /// `tcp_error`: the place for the cause if TCP fails. Without one, only UDP is tried.
@@ -210,8 +227,19 @@ impl QuicConnector {
         mut carrier: Option<Carrier>,
     ) -> Result<Connection, ConnectError> {
         let (endpoint, config, tcp) = match &carrier {
-            Some(carrier) => (&carrier.endpoint, &self.configs.carrier, carrier.tcp.clone()),
-            None => (&self.endpoint, self.configs.for_peer(address), Arc::default()),
+            Some(carrier) => (
+                carrier.endpoint.clone(),
+                &self.configs.carrier,
+                carrier.tcp.clone(),
+            ),
+            None => {
+                let (endpoint, detours) = self.udp.lock().clone();
+                (
+                    endpoint,
+                    self.configs.for_peer(address),
+                    Arc::new(LinkTcp::with_detours(detours)),
+                )
+            }
         };
         let own = self.identity.current().certificate().clone();
         let connecting = endpoint
@@ -311,6 +339,17 @@ impl QuicConnector {
     fn timeout_message(&self) -> String {
         format!("no response within {:?}", self.settings.connect_timeout)
     }
+}
+
+fn create_endpoint(socket: UdpSocket) -> Result<(Endpoint, Arc<Detours>), SetupError> {
+    let mut config = EndpointConfig::default();
+    set_max_packet_size(&mut config)?;
+    packets::endpoint(config, None, socket).map_err(socket_error)
+}
+
+fn socket_error(source: io::Error) -> SetupError {
+    let address = (Ipv6Addr::UNSPECIFIED, 0).into();
+    SetupError::Socket { address, source }
 }
 
 /// Error of an attempt to connect.

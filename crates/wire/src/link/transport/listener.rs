@@ -20,6 +20,7 @@ use super::carrier::{self, Carrier};
 use super::close_code::{CloseCode, close};
 use super::config::{ALPN, HANDSHAKE_TIMEOUT, ListenerConfig, PeerConfigs, server_configs};
 use super::connection::ConnectionParts;
+use super::detour::{self, Detours};
 use super::reader::FrameReader;
 use super::socket::receive_buffer_bytes;
 use super::tcp::{LinkTcp, LinksWithoutTcp, accept_tls};
@@ -53,6 +54,7 @@ struct Acceptor {
     config: ListenerConfig,
     tls: TlsAcceptor,
     links_without_tcp: LinksWithoutTcp,
+    detours: Arc<Detours>,
     /// The writers of all links.
     writers: TaskTracker,
     carriers: TaskTracker,
@@ -74,11 +76,12 @@ impl QuicListener {
         let configs = server_configs(&config, receive_buffer_bytes)?;
         let endpoint_config = config.reset_secret.endpoint_config()?;
         let server_config = configs.for_peer(address).as_ref().clone();
-        let endpoint =
+        let (endpoint, detours) =
             packets::endpoint(endpoint_config, Some(server_config), socket).map_err(socket_error)?;
         let tcp = tcp.listen();
         let mut tls = tls::server_config(&config.identity, &config.allowed, ALPN)?;
-        tls.alpn_protocols.push(carrier::ALPN.to_vec());
+        tls.alpn_protocols
+            .extend([carrier::ALPN, detour::ALPN].map(<[u8]>::to_vec));
         Ok(Self {
             endpoint,
             tcp: tcp.map_err(|source| SetupError::TcpSocket { address, source })?,
@@ -88,6 +91,7 @@ impl QuicListener {
                 config,
                 tls: TlsAcceptor::from(Arc::new(tls)),
                 links_without_tcp: LinksWithoutTcp::default(),
+                detours,
                 writers: TaskTracker::new(),
                 carriers: TaskTracker::new(),
                 close_carriers: CancellationToken::new(),
@@ -200,15 +204,21 @@ impl Acceptor {
         Ok(Some(self.start_link(quic, own, Arc::default()).await?))
     }
 
-    /// Returns `None` if the connection is for the large frames of an existing link.
+    /// Returns `None` if the connection belongs to an existing link, as its detour or for its large frames.
     async fn over_tcp(
         self: Arc<Self>,
         stream: TcpStream,
         address: SocketAddr,
     ) -> io::Result<Option<Connection>> {
         let stream = accept_tls(stream, &self.tls).await?;
-        if stream.get_ref().1.alpn_protocol() != Some(carrier::ALPN) {
-            return self.links_without_tcp.accept(stream).await.map(|()| None);
+        match stream.get_ref().1.alpn_protocol() {
+            Some(carrier::ALPN) => {}
+            Some(detour::ALPN) => {
+                // The task needs no owner, because it ends with its connection or with the endpoint.
+                tokio::spawn(self.detours.clone().serve(stream, address));
+                return Ok(None);
+            }
+            _ => return self.links_without_tcp.accept(stream).await.map(|()| None),
         }
         let own = self.config.identity.current().certificate().clone();
         let mut carrier = Carrier::new(stream, address, Some(self.configs.carrier.as_ref().clone()))?;

@@ -14,19 +14,23 @@ use mosec_shm_ring::Readable;
 use quinn::udp::{BATCH_SIZE, RecvMeta, Transmit, UdpSocketState};
 use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, ServerConfig, TokioRuntime, UdpPoller};
 
+use super::detour::Detours;
 use super::loopback::MAX_LOOPBACK_PACKET_BYTES;
+use super::packet_stream::Inbox;
 
 /// Time until the next attempt to send if a full socket cannot be watched, for example for lack of file descriptors.
 const RETRY_DELAY: Duration = Duration::from_millis(1);
 
-/// Creates an endpoint on `socket`. Requires a tokio runtime.
+/// Creates an endpoint on `socket`, and returns it with its detours. Requires a tokio runtime.
 pub(super) fn endpoint(
     config: EndpointConfig,
     server: Option<ServerConfig>,
     socket: UdpSocket,
-) -> io::Result<Endpoint> {
+) -> io::Result<(Endpoint, Arc<Detours>)> {
     let socket = Arc::new(PacketSocket::new(socket)?);
-    Endpoint::new_with_abstract_socket(config, server, socket, Arc::new(TokioRuntime))
+    let detours = socket.detours.clone();
+    let endpoint = Endpoint::new_with_abstract_socket(config, server, socket, Arc::new(TokioRuntime))?;
+    Ok((endpoint, detours))
 }
 
 /// A socket that is watched for free space only while it is full. Otherwise, Linux would report an event after each packet
@@ -38,15 +42,21 @@ struct PacketSocket {
     readable: Readable,
     /// Whether a packet did not fit into the send buffer, and no [`SpacePoller`] has noticed this yet.
     is_full: AtomicBool,
+    detours: Arc<Detours>,
+    /// Packets that have arrived through the detours.
+    inbox: Inbox,
 }
 
 impl PacketSocket {
     fn new(socket: UdpSocket) -> io::Result<Self> {
+        let (to_quinn, inbox) = Inbox::new();
         Ok(Self {
             state: UdpSocketState::new((&socket).into())?,
             readable: Readable::new(socket.as_fd())?,
             socket,
             is_full: AtomicBool::new(false),
+            detours: Arc::new(Detours::new(to_quinn)),
+            inbox,
         })
     }
 
@@ -68,6 +78,9 @@ impl AsyncUdpSocket for PacketSocket {
     }
 
     fn try_send(&self, transmit: &Transmit) -> io::Result<()> {
+        if self.detours.divert(transmit) {
+            return Ok(());
+        }
         // The only error is `WouldBlock`. Other failures count as lost packets.
         let sent = self.state.send((&self.socket).into(), transmit);
         sent.inspect_err(|_| self.is_full.store(true, Ordering::Relaxed))
@@ -79,6 +92,9 @@ impl AsyncUdpSocket for PacketSocket {
         buffers: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
+        if let Poll::Ready(received) = self.inbox.poll_recv(cx, buffers, meta) {
+            return Poll::Ready(received);
+        }
         let max_packets = buffers.len().min(BATCH_SIZE);
         loop {
             let mut readiness = ready!(self.readable.poll(cx))?;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
+use super::detour::is_detour;
 use super::tcp::LinkTcp;
 
 /// Interval of the checks for silence, and the time for the response to a probe.
@@ -21,7 +22,8 @@ pub(super) async fn wait(quic: &quinn::Connection, tcp: &LinkTcp, min_silence: D
     let (mut received, mut silence) = (0, Duration::ZERO);
     while tcp.get().is_none() && !tcp.is_carrier {
         silence += CHECK_INTERVAL;
-        let probe = (silence >= min_silence).then(|| send_probe(quic.remote_address()));
+        let peer = quic.remote_address();
+        let probe = (silence >= min_silence && !is_detour(peer)).then(|| send_probe(peer));
         sleep(CHECK_INTERVAL).await;
         let previous = std::mem::replace(&mut received, quic.stats().udp_rx.datagrams);
         if received > previous {

@@ -30,6 +30,7 @@ use tracing::debug;
 
 use super::close_code::link_error;
 use super::config::{HANDSHAKE_TIMEOUT, WRITE_TIMEOUT};
+use super::detour::Detours;
 use super::large_frame::{Arenas, Source, read_frame};
 use super::reader::ReadError;
 use crate::link::frame::{Frame, FrameBuffer};
@@ -70,12 +71,21 @@ pub(super) struct LinkTcp {
     /// Whether the link uses a carrier instead of UDP (ADR 94). It then has no connection for large frames.
     pub(super) is_carrier: bool,
     pub(super) carrier_failure: OnceLock<String>,
+    /// The detours of the link's UDP socket. Only upstreams need them.
+    pub(super) detours: Option<Arc<Detours>>,
 }
 
 impl LinkTcp {
     pub(super) fn for_carrier() -> Self {
         Self {
             is_carrier: true,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn with_detours(detours: Arc<Detours>) -> Self {
+        Self {
+            detours: Some(detours),
             ..Self::default()
         }
     }
