@@ -54,10 +54,10 @@ pub(crate) async fn bind_both() -> (UdpSocket, TcpListener) {
     }
 }
 
-/// Forwards the packets of one upstream that have at most `max_bytes`, and all packets of the agent.
+/// Forwards the packets between one upstream and the agent that have at most `max_bytes`.
 pub(crate) async fn forward_udp(front: UdpSocket, agent: SocketAddr, max_bytes: Arc<AtomicUsize>) {
+    // A connected socket would reject the agent's probes, as if the upstream had exited.
     let back = UdpSocket::bind(loopback()).await.unwrap();
-    back.connect(agent).await.unwrap();
     let (mut from_upstream, mut from_agent) = (vec![0; 65_536], vec![0; 65_536]);
     let mut upstream = None;
     loop {
@@ -66,11 +66,13 @@ pub(crate) async fn forward_udp(front: UdpSocket, agent: SocketAddr, max_bytes: 
             Ok((bytes, peer)) = front.recv_from(&mut from_upstream) => {
                 upstream = Some(peer);
                 if bytes <= max_bytes.load(Relaxed) {
-                    let _ = back.send(&from_upstream[..bytes]).await;
+                    let _ = back.send_to(&from_upstream[..bytes], agent).await;
                 }
             }
             Ok(bytes) = back.recv(&mut from_agent) => {
-                let _ = front.send_to(&from_agent[..bytes], upstream.unwrap()).await;
+                if bytes <= max_bytes.load(Relaxed) {
+                    let _ = front.send_to(&from_agent[..bytes], upstream.unwrap()).await;
+                }
             }
         }
     }
