@@ -249,6 +249,13 @@ def test_flag_of_another_server_gets_a_warning() -> None:
         assert args.parse_options(["--ssl-certfile=cert.pem"]).http_flags == ()
 
 
+@pytest.mark.parametrize("flag", ["--health-path", "--healthpaths", "--health_paths"])
+def test_misspelled_flag_gets_a_note(flag, capsys):
+    options = args.parse_options([f"{flag}=/ping", "--cors-origins=*", "--user", "admins"])
+    assert options.http_flags == ("--cors-origins=*",)
+    assert capsys.readouterr().err == f"note: the server ignores {flag}: use --health-paths\n"
+
+
 def test_preflight_is_logged_if_no_origins_are_allowed(proxied: Site) -> None:
     headers = {"origin": "https://app", "access-control-request-method": "POST"}
     with closing(proxied.connect("127.0.0.11")) as connection:

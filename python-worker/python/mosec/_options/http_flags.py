@@ -43,8 +43,12 @@ def collect(argv: Sequence[str]) -> tuple[str, ...]:
     given = {argument.partition("=")[0] for argument in argv}
     for name in _SIMILAR_FLAGS.keys() & given:
         warnings.warn(f"the server ignores {name}: use {_SIMILAR_FLAGS[name]}", RuntimeWarning, 5)
+    # Warnings could become errors, and earlier releases have accepted the following flags of a script.
+    spellings = {_spelling(name): f"--{name}" for name in _FLAGS}
+    for name in sorted(given - _SIMILAR_FLAGS.keys()):
+        if name.startswith("--") and (meant := spellings.get(_spelling(name), name)) != name:
+            print(f"note: the server ignores {name}: use {meant}", file=sys.stderr)
     if "--otlp-endpoint" in given and "MOSEC_OTLP_ENDPOINT" not in os.environ:
-        # A warning could become an error, and earlier releases have accepted this flag of a script.
         print("note: the server ignores --otlp-endpoint: set MOSEC_OTLP_ENDPOINT for its traces", file=sys.stderr)
     if any(not _is_bool(value) for value in _parse_all(argv)["access-log"]):
         warnings.warn("the server ignores --access-log with this value: use --access-log=true", RuntimeWarning, 5)
@@ -64,6 +68,11 @@ def has_access_log(argv: Sequence[str]) -> bool:
     """Returns whether a command line or the environment turns the access log on."""
     value = [os.environ.get("MOSEC_ACCESS_LOG", ""), *_parse(argv)["access-log"]][-1]
     return _is_bool(value) and _native.parse_bool(value)
+
+
+def _spelling(flag: str) -> str:
+    """Returns a flag without its separators and its plural."""
+    return re.sub("[-_]", "", flag).removesuffix("s")
 
 
 def _is_bool(value: str) -> bool:
