@@ -3,11 +3,10 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-use mosec_types::text::list_some;
 use mosec_wire::control::proto;
 use serde::Serialize;
 
-use super::{Report, RevisionReport};
+use super::RevisionReport;
 use crate::report::format::{dash, new_table};
 use crate::terminal::sanitize;
 
@@ -62,26 +61,5 @@ pub(crate) fn append_jobs(text: &mut String, revisions: &[RevisionReport]) {
     }
     for problem in BTreeSet::from_iter(revisions.iter().filter_map(|it| it.job_problem.as_ref())) {
         let _ = writeln!(text, "\nwarning: {problem}");
-    }
-}
-
-/// Names the nodes with stopping workers. These are in no table, although a job may keep one for an hour.
-pub(super) fn append_stopping_workers(text: &mut String, report: &Report) {
-    let nodes = Vec::from_iter(
-        report
-            .nodes
-            .iter()
-            .filter(|it| it.leaving > 0)
-            .map(|it| it.name.clone()),
-    );
-    let mut backlogs = report.pipelines.iter().flat_map(|it| &it.jobs);
-    if !nodes.is_empty()
-        && (backlogs.any(|it| it.running > 0) || report.pipelines.iter().any(|it| it.has_sessions))
-    {
-        let nodes = list_some(&nodes);
-        let _ = writeln!(
-            text,
-            "\nnote: stopping workers on {nodes} keep their resources until their jobs, sessions and requests end"
-        );
     }
 }

@@ -181,8 +181,6 @@ pub(crate) struct RevisionReport {
     /// Whether stopping replicas still use GPUs that it needs.
     #[serde(skip)]
     pub(crate) waits_for_gpus: bool,
-    #[serde(skip)]
-    pub(crate) has_sessions: bool,
     /// Rules for replacing the serving revision.
     #[serde(skip)]
     pub(crate) rollout: RolloutSpec,
@@ -705,7 +703,6 @@ fn revision_report(
         waits_for_promotion: status.waits_for_promotion,
         waits_for_requests: status.waits_for_requests,
         waits_for_gpus: status.waits_for_gpus,
-        has_sessions: deployment.spec.stages.iter().any(|it| it.sessions().is_some()),
         rollout: spec.rollout.clone(),
         step_timeout: spec.step_timeout(),
         traffic: traffic(status.traffic.unwrap_or_default()),

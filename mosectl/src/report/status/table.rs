@@ -8,7 +8,7 @@ use mosec_types::StartPhase;
 use mosec_types::text::list_some;
 use mosec_types::topology::Activity;
 
-use super::jobs::{append_jobs, append_stopping_workers};
+use super::jobs::append_jobs;
 use super::load_table::append_load;
 use super::templates::template_table;
 use super::{Report, RevisionReport, scaling};
@@ -52,6 +52,19 @@ pub(crate) fn render(report: &Report) -> String {
         append_details(&mut text, revision);
     }
     text
+}
+
+/// Names the nodes with stopping workers. These are in no table, although a job or a WebSocket may keep one for long.
+fn append_stopping_workers(text: &mut String, report: &Report) {
+    let nodes = report.nodes.iter().filter(|it| it.leaving > 0);
+    let nodes = Vec::from_iter(nodes.map(|it| it.name.clone()));
+    if !nodes.is_empty() {
+        let nodes = list_some(&nodes);
+        let _ = writeln!(
+            text,
+            "\nnote: stopping workers on {nodes} keep their resources until their jobs, sessions and requests end"
+        );
+    }
 }
 
 /// Leaves out failures that a later revision has corrected, because they would look like present problems.
