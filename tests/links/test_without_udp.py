@@ -80,6 +80,24 @@ def test_a_websocket_and_a_stream_continue_if_udp_stops(direction):
         assert not cluster.daemons["gateway-1"].log_fields("link lost")
 
 
+def test_the_last_websocket_of_a_node_continues_without_udp_and_status_shows_it():
+    with contextlib.ExitStack() as udp, Cluster() as cluster:
+        udp.enter_context(traffic.udp_allowed(HOST))
+        cluster.start_gateway(1, "--job-store=jobs.db")
+        cluster.start(gateways=0)
+        cluster.deploy(ROOT / "tests/links/service/every_kind.py", "--name=kinds", "--", "agent-1", "agent-1")
+        traffic.wait_for_links(cluster, "agent-1", quic=1)
+        with traffic.open_websocket(cluster) as socket:
+            socket.send("a")
+            assert socket.recv(TIMEOUT) == "A"
+            cluster.mosectl("delete", "kinds")
+            cluster.wait_until(lambda: "stopping workers on agent-1" in cluster.mosectl("status"), "a note")
+            udp.close()
+            socket.send("b")
+            assert socket.recv(TIMEOUT) == "B"
+            traffic.wait_for_links(cluster, "agent-1", tcp=1)
+
+
 @pytest.mark.long
 def test_a_request_and_its_result_may_be_larger_than_a_frame(cluster):
     assert traffic.echoes(f"{cluster.url}/echo", 100 << 20)

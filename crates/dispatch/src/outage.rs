@@ -53,14 +53,17 @@ impl Outages {
 pub(crate) struct Linked<'a>(&'a Outages, (NodeId, Transport));
 
 impl<'a> Linked<'a> {
-    pub(crate) fn begin(outages: &'a Outages, node: &NodeId, is_tcp_only: bool) -> Self {
+    /// A link that `is_replaced` counts as the oldest, so that it does not hide the transport of its successor.
+    pub(crate) fn begin(outages: &'a Outages, node: &NodeId, is_tcp_only: bool, is_replaced: bool) -> Self {
         let transport = if is_tcp_only {
             Transport::Tcp
         } else {
             Transport::Quic
         };
         let entry = (node.clone(), transport);
-        outages.linked.send_modify(|nodes| nodes.push(entry.clone()));
+        outages
+            .linked
+            .send_modify(|nodes| nodes.insert(if is_replaced { 0 } else { nodes.len() }, entry.clone()));
         Self(outages, entry)
     }
 }
@@ -184,6 +187,15 @@ mod tests {
                 throttle.should_warn(is_permanent, start + Duration::from_secs_f64(at))
             })
             .collect()
+    }
+
+    #[test]
+    fn a_replaced_link_that_responds_again_comes_before_its_successor() {
+        let (outages, node) = (Outages::default(), NodeId::new("far").unwrap());
+        let _successor = Linked::begin(&outages, &node, false, false);
+        let _replaced = Linked::begin(&outages, &node, true, true);
+        let transports = Vec::from_iter(outages.linked().borrow().iter().map(|link| link.1));
+        assert_eq!(transports, [Transport::Tcp, Transport::Quic]);
     }
 
     #[test]

@@ -140,10 +140,9 @@ async fn receive(
                     // Each check repeats this, because another node may have become ready.
                     link.recall_requests();
                     linked = None;
-                } else if !outdated.is_cancelled() {
-                    // Otherwise, a link that responds again through its detour would hide the transport of its successor.
-                    let outages = &registry.metrics().outages;
-                    linked.get_or_insert_with(|| Linked::begin(outages, &link.node, link.sender.is_tcp_only()));
+                } else {
+                    let (outages, is_tcp_only) = (&registry.metrics().outages, link.sender.is_tcp_only());
+                    linked.get_or_insert_with(|| Linked::begin(outages, &link.node, is_tcp_only, outdated.is_cancelled()));
                 }
                 continue;
             }

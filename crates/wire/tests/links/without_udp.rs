@@ -235,7 +235,7 @@ async fn tunnels_continue_through_a_detour_which_ends_with_its_link() {
         let (connector, node) = (&network.connector, &pair.upstream.peer.name);
         let successor = connector.successor(&network.address, node, &pair.upstream.sender, 0);
         let (successor, _open) = tokio::join!(successor, futures_util::future::join_all(exchanges));
-        assert!(successor.sender.is_tcp_only());
+        assert!(successor.sender.is_tcp_only() && pair.upstream.sender.is_tcp_only());
 
         // An attempt over UDP must not succeed through the detour, and must succeed beside it once UDP is back.
         let mut next = std::pin::pin!(connector.successor(&network.address, node, &successor.sender, 0));

@@ -5,6 +5,7 @@ use std::future::pending;
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use mosec_types::NodeId;
@@ -146,7 +147,10 @@ impl QuicConnector {
     }
 
     fn start_detour(&self, link: &FrameSender, stream: Stream) {
-        let Some((quic, detours)) = link.over_udp() else {
+        let Some((quic, tcp)) = link.transports() else {
+            return;
+        };
+        let Some(detours) = tcp.detours.clone() else {
             return;
         };
         // On the same socket, new links to this agent would take the detour too, and UDP would seem to work.
@@ -158,7 +162,11 @@ impl QuicConnector {
             }
         }
         // The task needs no owner, because it ends with the link.
-        tokio::spawn(detours.run_for(quic, stream));
+        tokio::spawn(async move {
+            tcp.has_detour.store(true, Relaxed);
+            detours.run_for(quic, stream).await;
+            tcp.has_detour.store(false, Relaxed);
+        });
     }
 
     /// `tcp_error`: the place for the cause if TCP fails. Without one, only UDP is tried.

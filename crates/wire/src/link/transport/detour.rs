@@ -46,7 +46,7 @@ impl Detours {
     }
 
     /// Runs the upstream's end until `quic` has ended. If the connection fails first, the link tries UDP again.
-    pub(super) async fn run_for(self: Arc<Self>, quic: quinn::Connection, stream: Stream) {
+    pub(super) async fn run_for(&self, quic: quinn::Connection, stream: Stream) {
         self.run(stream, quic.remote_address(), async {
             quic.closed().await;
             sleep(REASON_TIMEOUT).await;
