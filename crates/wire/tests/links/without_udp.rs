@@ -5,8 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
+use mosec_types::Trust;
 use mosec_wire::LinkError;
-use mosec_wire::link::transport::{ALPN, CloseCode, Connection, QuicConnector, QuicListener, Settings};
+use mosec_wire::link::transport::{
+    ALPN, CloseCode, Connection, MAX_PAUSE, QuicConnector, QuicListener, Settings,
+};
 use mosec_wire::tls::{ClusterCa, Identity, Role, client_config, server_config};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional, split};
 use tokio::net::TcpStream;
@@ -212,11 +215,11 @@ async fn links_move_to_udp_when_it_works_and_back_when_it_stops() {
 }
 
 #[tokio::test]
-async fn tunnels_continue_through_a_detour_which_ends_with_its_link() {
+async fn tunnels_continue_through_a_detour_which_ends_after_its_last_link() {
     bounded_transfer(async {
         let mut network = Network::start(Settings::default()).await;
         network.max_udp_bytes.store(usize::MAX, Relaxed);
-        let pair = network.connect().await;
+        let (pair, other) = (network.connect().await, network.connect().await);
         assert!(!pair.upstream.sender.is_tcp_only());
         let mut tunnel = pair.agent.sender.open_own_tunnel(1, 0).await.unwrap();
         tunnel.write_all(b"start").await.unwrap();
@@ -233,7 +236,14 @@ async fn tunnels_continue_through_a_detour_which_ends_with_its_link() {
             (reader, writer)
         });
         let (connector, node) = (&network.connector, &pair.upstream.peer.name);
-        let successor = connector.successor(&network.address, node, &pair.upstream.sender, 0);
+        // The link that opens the detour ends at once, as it does if it has no requests.
+        let successor = async {
+            let successor = connector
+                .successor(&network.address, node, &other.upstream.sender, 0)
+                .await;
+            other.upstream.sender.abort(CloseCode::Closed);
+            successor
+        };
         let (successor, _open) = tokio::join!(successor, futures_util::future::join_all(exchanges));
         assert!(successor.sender.is_tcp_only() && pair.upstream.sender.is_tcp_only());
 
@@ -245,8 +255,40 @@ async fn tunnels_continue_through_a_detour_which_ends_with_its_link() {
 
         pair.upstream.sender.abort(CloseCode::Closed);
         successor.sender.abort(CloseCode::Closed);
+        sleep(Duration::from_millis(100)).await;
+        tokio::time::pause();
+        tokio::time::advance(MAX_PAUSE * 2).await;
+        tokio::time::resume();
         network.connections.close();
         network.connections.wait().await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_agent_closes_the_detour_of_a_revoked_upstream() {
+    bounded(async {
+        let ca = ClusterCa::create().unwrap();
+        let config = agent_config(&ca);
+        let identity = config.identity.clone();
+        let listener = QuicListener::bind(loopback(), config).unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        tokio::spawn(async move { listener.accept().await });
+        let tls = client_config(ca.issue(Role::Gateway, "edge").unwrap(), b"mosec-detour/1").unwrap();
+        let handshake = TlsConnector::from(Arc::new(tls)).connect(Role::Agent.server_name(), stream);
+        let mut stream = handshake.await.unwrap();
+        timeout(Duration::from_millis(500), stream.read_u8())
+            .await
+            .unwrap_err();
+        identity.set_trust(&Arc::new(Trust {
+            revoked: [("gateway/edge".into(), u64::MAX)].into(),
+            ..Trust::default()
+        }));
+        // An unused detour would close after the longest pause.
+        timeout(MAX_PAUSE / 2, stream.read_u8())
+            .await
+            .unwrap()
+            .unwrap_err();
     })
     .await;
 }

@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, ServerConfig, TokioRuntime, UdpPoller};
 
-use super::carrier_window::PACKET_BYTES;
+use super::carrier_window::{MAX_WINDOW_BYTES, PACKET_BYTES};
 use super::close_code::{CloseCode, close};
 use super::packet_stream::{Inbox, Outbox, transfer};
 use super::tcp::{LinkTcp, Stream};
@@ -19,6 +19,9 @@ use crate::link::BoxFuture;
 
 /// Name of the protocol for TLS. Agents up to release 0.3.0 reject it.
 pub(super) const ALPN: &[u8] = b"mosec-packets/1";
+/// Further packets are lost. This happens only if the peer does not read, because the window limits all except
+/// acknowledgements and probes.
+const MAX_UNSENT_BYTES: usize = 2 * MAX_WINDOW_BYTES as usize;
 
 /// One end of the connection. Packets move only while one of its methods is awaited.
 pub(super) struct Carrier {
@@ -102,7 +105,7 @@ impl AsyncUdpSocket for CarrierSocket {
     }
 
     fn try_send(&self, transmit: &Transmit) -> io::Result<()> {
-        self.outbox.push(transmit);
+        self.outbox.push(transmit, MAX_UNSENT_BYTES);
         Ok(())
     }
 

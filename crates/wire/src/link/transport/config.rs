@@ -41,7 +41,7 @@ const MAX_TUNNELS: u32 = mosec_types::spec::MAX_CONCURRENCY;
 /// replicas of a silent node move.
 pub const MAX_PAUSE: Duration = Duration::from_secs(15);
 /// Time without any packet after which a connection has failed. The upstream usually ends the link before that.
-const IDLE_TIMEOUT: Duration = MAX_PAUSE.saturating_add(Duration::from_secs(1));
+pub(super) const IDLE_TIMEOUT: Duration = MAX_PAUSE.saturating_add(Duration::from_secs(1));
 /// A quarter of the idle timeout of release 0.2, because the lower timeout of the two ends applies.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(750);
 /// Largest packet between hosts. If the path supports only smaller packets, the endpoints detect it.

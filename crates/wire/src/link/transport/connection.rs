@@ -6,7 +6,6 @@
 use std::fmt;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::close_code::{CloseCode, close, link_error};
 use super::config::{ALPN_WITH_PARTS, MAX_INLINE_BYTES, WRITE_TIMEOUT};
 use super::delivery::DeliveryCheck;
+use super::detour::Detours;
 use super::large_frame::{Arenas, read_only_frame};
 use super::peer_exit;
 use super::reader::{FrameReader, ReadError};
@@ -166,9 +166,12 @@ impl FrameSender {
         })
     }
 
-    /// Returns whether the link uses only TCP, because UDP does not reach the agent. This changes only for a link that has a successor.
+    /// Returns whether the link uses only TCP, because UDP does not reach the agent. For a connection, only a detour changes this.
     pub fn is_tcp_only(&self) -> bool {
-        self.tcp.is_carrier || self.tcp.has_detour.load(Relaxed)
+        self.tcp.is_carrier
+            || self
+                .over_udp()
+                .is_some_and(|(detours, agent)| detours.leads_to(agent))
     }
 
     /// Returns the address of the peer, and the number of its acknowledgements. `None` for a connection in memory.
@@ -177,9 +180,9 @@ impl FrameSender {
         Some((quic.remote_address(), quic.stats().frame_rx.acks))
     }
 
-    /// Returns the QUIC connection and its TCP connections. `None` for a connection in memory.
-    pub(super) fn transports(&self) -> Option<(quinn::Connection, Arc<LinkTcp>)> {
-        Some((self.quic.clone()?, self.tcp.clone()))
+    /// Returns the detours of the socket and the address of the agent, if an upstream has opened this link over UDP.
+    pub(super) fn over_udp(&self) -> Option<(&Arc<Detours>, std::net::SocketAddr)> {
+        Some((self.tcp.detours.as_ref()?, self.quic.as_ref()?.remote_address()))
     }
 
     /// Records whether frames have stopped arriving in either direction. A silent link may get a successor.

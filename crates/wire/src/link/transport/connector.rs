@@ -5,7 +5,6 @@ use std::future::pending;
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use mosec_types::NodeId;
@@ -108,18 +107,11 @@ impl QuicConnector {
         link: &FrameSender,
         switches: u32,
     ) -> Connection {
-        if link.is_tcp_only() {
-            // Some firewalls pass the start of each UDP flow, and then block it.
-            let mut pause = FIRST_UDP_PAUSE * 4u32.pow(switches.min(5));
-            loop {
-                sleep(pause).await;
-                if let Ok(connection) = self.connect_to_any(address, Some(node), None).await {
-                    return connection;
-                }
-                pause = (pause * 2).min(MAX_UDP_PAUSE);
-            }
-        }
-        while let Some(before @ (mut peer, _)) = link.acknowledgements() {
+        // The link may also get a detour from another one to the same agent.
+        while !link.is_tcp_only() {
+            let Some(before @ (mut peer, _)) = link.acknowledgements() else {
+                return pending().await;
+            };
             peer.set_ip(peer.ip().to_canonical());
             let has_no_acks = || link.acknowledgements() == Some(before);
             let was_silent = link.is_silent();
@@ -143,30 +135,30 @@ impl QuicConnector {
                 return connection;
             }
         }
-        pending().await
+        // Some firewalls pass the start of each UDP flow, and then block it.
+        let mut pause = FIRST_UDP_PAUSE * 4u32.pow(switches.min(5));
+        loop {
+            sleep(pause).await;
+            if let Ok(connection) = self.connect_to_any(address, Some(node), None).await {
+                return connection;
+            }
+            pause = (pause * 2).min(MAX_UDP_PAUSE);
+        }
     }
 
     fn start_detour(&self, link: &FrameSender, stream: Stream) {
-        let Some((quic, tcp)) = link.transports() else {
-            return;
-        };
-        let Some(detours) = tcp.detours.clone() else {
+        let Some((detours, agent)) = link.over_udp() else {
             return;
         };
         // On the same socket, new links to this agent would take the detour too, and UDP would seem to work.
         let mut udp = self.udp.lock();
-        if Arc::ptr_eq(&udp.1, &detours) {
+        if Arc::ptr_eq(&udp.1, detours) {
             match socket::open_any().and_then(create_endpoint) {
                 Ok(endpoint) => *udp = endpoint,
                 Err(error) => tracing::debug!(%error, "new links share the socket of a detour"),
             }
         }
-        // The task needs no owner, because it ends with the link.
-        tokio::spawn(async move {
-            tcp.has_detour.store(true, Relaxed);
-            detours.run_for(quic, stream).await;
-            tcp.has_detour.store(false, Relaxed);
-        });
+        detours.clone().start(stream, agent, pending());
     }
 
     /// `tcp_error`: the place for the cause if TCP fails. Without one, only UDP is tried.

@@ -23,8 +23,8 @@ use super::connection::ConnectionParts;
 use super::detour::{self, Detours};
 use super::reader::FrameReader;
 use super::socket::receive_buffer_bytes;
-use super::tcp::{LinkTcp, LinksWithoutTcp, accept_tls};
-use super::trust::LinkTrust;
+use super::tcp::{LinkTcp, LinksWithoutTcp, Stream, accept_tls};
+use super::trust::{LinkTrust, until_distrusted};
 use super::{Connection, LinkSocket, SetupError, packets, peer_exit};
 use crate::link::BoxFuture;
 use crate::link::frame::{Frame, FrameError};
@@ -213,11 +213,7 @@ impl Acceptor {
         let stream = accept_tls(stream, &self.tls).await?;
         match stream.get_ref().1.alpn_protocol() {
             Some(carrier::ALPN) => {}
-            Some(detour::ALPN) => {
-                // The task needs no owner, because it ends with its connection or with the endpoint.
-                tokio::spawn(self.detours.clone().serve(stream, address));
-                return Ok(None);
-            }
+            Some(detour::ALPN) => return self.start_detour(stream, address).map(|()| None),
             _ => return self.links_without_tcp.accept(stream).await.map(|()| None),
         }
         let own = self.config.identity.current().certificate().clone();
@@ -230,6 +226,20 @@ impl Acceptor {
         self.carriers
             .spawn(carrier.run(quic.clone(), self.close_carriers.clone().cancelled_owned()));
         Ok(Some(self.start_link(quic, own, tcp).await?))
+    }
+
+    fn start_detour(&self, stream: Stream, address: SocketAddr) -> io::Result<()> {
+        let identity = self.config.identity.clone();
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        let peer = identity.inspect(chain).map_err(io::Error::other)?;
+        let own = identity.current().certificate().clone();
+        let distrusted = async move {
+            until_distrusted(&identity, &peer, &own, CancellationToken::new()).await;
+        };
+        self.detours
+            .clone()
+            .start(stream, detour::address_of(address), distrusted);
+        Ok(())
     }
 
     /// `own`: the certificate of this process from before the handshake.

@@ -11,14 +11,10 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf, spli
 use tokio::sync::{Notify, mpsc};
 use tokio::time::sleep;
 
-use super::carrier_window::MAX_WINDOW_BYTES;
 use super::tcp::{REASON_TIMEOUT, Stream, describe_failure};
 
 /// Maximum number of packets that wait for quinn. Further ones stay in the kernel.
 const MAX_RECEIVED_PACKETS: usize = 64;
-/// Further packets are lost. On a carrier, this happens only if the peer does not read, because the window limits all except
-/// acknowledgements and probes.
-const MAX_UNSENT_BYTES: usize = 2 * MAX_WINDOW_BYTES as usize;
 
 /// Adds packets to an [`Inbox`], each with the address of its sender.
 pub(super) type ToQuinn = mpsc::Sender<(SocketAddr, Vec<u8>)>;
@@ -58,9 +54,10 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    pub(super) fn push(&self, transmit: &Transmit) {
+    /// Discards the packets if `max_bytes` already wait.
+    pub(super) fn push(&self, transmit: &Transmit, max_bytes: usize) {
         let mut unsent = self.unsent.lock();
-        if unsent.len() >= MAX_UNSENT_BYTES {
+        if unsent.len() >= max_bytes {
             return;
         }
         let packet_bytes = transmit.segment_size.unwrap_or(usize::MAX);

@@ -12,7 +12,7 @@ use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::net::{Shutdown, SocketAddr};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -73,8 +73,6 @@ pub(super) struct LinkTcp {
     pub(super) carrier_failure: OnceLock<String>,
     /// The detours of the link's UDP socket. Only upstreams need them.
     pub(super) detours: Option<Arc<Detours>>,
-    /// Whether the packets of this link take one of them.
-    pub(super) has_detour: AtomicBool,
 }
 
 impl LinkTcp {

@@ -51,22 +51,32 @@ impl LinkTrust {
     }
 
     async fn enforce(self, outdated: CancellationToken) {
-        let is_revoked = |reason: &Distrust| matches!(reason, Distrust::Revoked(_));
-        let is_former = |reason: &Distrust| matches!(reason, Distrust::FormerAuthority(_));
-        let replaced = async {
-            let reason = tokio::select! {
-                reason = self.identity.until_distrusted(&self.peer, is_former) => reason,
-                reason = self.identity.until_distrusted(&self.own, is_former) => reason,
-            };
-            outdated.cancel();
-            tokio::time::sleep(OUTDATED_LIMIT).await;
-            reason
-        };
-        let reason = tokio::select! {
-            reason = self.identity.until_distrusted(&self.peer, is_revoked) => reason,
-            reason = replaced => reason,
-        };
+        let reason = until_distrusted(&self.identity, &self.peer, &self.own, outdated).await;
         tracing::warn!(%reason, "closing a link");
         close_with_reason(&self.quic, CloseCode::Interrupted, &reason.to_string());
+    }
+}
+
+/// Completes when a connection with these certificates must end. Cancels `outdated` if the authority of either is replaced.
+pub(super) async fn until_distrusted(
+    identity: &LiveIdentity,
+    peer: &Certificate,
+    own: &Certificate,
+    outdated: CancellationToken,
+) -> Distrust {
+    let is_revoked = |reason: &Distrust| matches!(reason, Distrust::Revoked(_));
+    let is_former = |reason: &Distrust| matches!(reason, Distrust::FormerAuthority(_));
+    let replaced = async {
+        let reason = tokio::select! {
+            reason = identity.until_distrusted(peer, is_former) => reason,
+            reason = identity.until_distrusted(own, is_former) => reason,
+        };
+        outdated.cancel();
+        tokio::time::sleep(OUTDATED_LIMIT).await;
+        reason
+    };
+    tokio::select! {
+        reason = identity.until_distrusted(peer, is_revoked) => reason,
+        reason = replaced => reason,
     }
 }
