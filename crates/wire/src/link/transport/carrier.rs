@@ -14,7 +14,8 @@ use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, ServerConfig, TokioRuntime
 use super::carrier_window::{MAX_WINDOW_BYTES, PACKET_BYTES};
 use super::close_code::{CloseCode, close};
 use super::packet_stream::{Inbox, Outbox, transfer};
-use super::tcp::{LinkTcp, Stream};
+use super::tcp::LinkTcp;
+use super::tls_stream::Stream;
 use crate::link::BoxFuture;
 
 /// Name of the protocol for TLS. Agents up to release 0.3.0 reject it.

@@ -19,7 +19,8 @@ use super::config::{ALPN, PeerConfigs, Settings, client_configs, is_loopback, se
 use super::connection::ConnectionParts;
 use super::detour::{self, Detours};
 use super::reader::{FrameReader, ReadError};
-use super::tcp::{LinkTcp, Stream};
+use super::tcp::LinkTcp;
+use super::tls_stream::Stream;
 use super::trust::LinkTrust;
 use super::{Connection, FrameSender, SetupError, packets, socket, tcp};
 use crate::link::LinkError;

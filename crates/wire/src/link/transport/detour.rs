@@ -16,7 +16,7 @@ use tracing::debug;
 use super::config::IDLE_TIMEOUT;
 use super::loopback::MAX_LOOPBACK_PACKET_BYTES;
 use super::packet_stream::{Outbox, ToQuinn, transfer};
-use super::tcp::Stream;
+use super::tls_stream::Stream;
 
 /// Name of the protocol for TLS. Agents up to release 0.3.0 reject it.
 pub(super) const ALPN: &[u8] = b"mosec-detour/1";

@@ -27,6 +27,7 @@ mod peer_exit;
 mod reader;
 mod socket;
 mod tcp;
+mod tls_stream;
 mod trust;
 mod tunnel;
 

@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf, spli
 use tokio::sync::{Notify, mpsc};
 use tokio::time::sleep;
 
-use super::tcp::{REASON_TIMEOUT, Stream, describe_failure};
+use super::tls_stream::{REASON_TIMEOUT, Stream, describe_failure};
 
 /// Maximum number of packets that wait for quinn. Further ones stay in the kernel.
 const MAX_RECEIVED_PACKETS: usize = 64;

@@ -25,7 +25,7 @@ use tokio::io::{AsyncBufRead as _, AsyncReadExt as _, AsyncWrite as _, AsyncWrit
 use tokio::net::TcpStream;
 use tokio::sync::SetOnce;
 use tokio::time::{sleep, timeout};
-use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tracing::debug;
 
 use super::close_code::link_error;
@@ -33,6 +33,7 @@ use super::config::{HANDSHAKE_TIMEOUT, WRITE_TIMEOUT};
 use super::detour::Detours;
 use super::large_frame::{Arenas, Source, read_frame};
 use super::reader::ReadError;
+use super::tls_stream::{REASON_TIMEOUT, Stream, describe_failure};
 use crate::link::frame::{Frame, FrameBuffer};
 use crate::link::{BoxFuture, LinkError};
 use crate::tls::{PeerIdentity, Role};
@@ -57,11 +58,8 @@ const MAX_UNSENT_BYTES: u32 = 256 * 1024;
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between attempts to open the connection.
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
-/// Time for QUIC to report why the peer has ended the link.
-pub(super) const REASON_TIMEOUT: Duration = Duration::from_millis(50);
 
 type Secret = [u8; 32];
-pub(super) type Stream = TlsStream<TcpStream>;
 
 /// The TCP connection of a link, if there is one.
 #[derive(Default)]
@@ -238,13 +236,6 @@ impl TcpConnection {
 /// A medium frame saves CPU time with TCP, unless it would arrive much later (ADR 95).
 fn prefers_tcp(body_bytes: usize, min_round_trip: Duration, huge_frames_ahead: u64) -> bool {
     body_bytes > MAX_MEDIUM_BYTES || (min_round_trip <= MAX_MEDIUM_ROUND_TRIP && huge_frames_ahead == 0)
-}
-
-pub(super) fn describe_failure(error: &io::Error) -> String {
-    match error.kind() {
-        io::ErrorKind::UnexpectedEof => "TCP connection failed: it has ended unexpectedly".to_owned(),
-        _ => format!("TCP connection failed: {error}"),
-    }
 }
 
 impl Source for Arc<TcpConnection> {
