@@ -8,7 +8,6 @@ from typing import Any
 
 # The environment of MOSEC has no PyTorch.
 site.addsitedir(os.environ["MODEL_PACKAGES"])
-from sentence_transformers import SentenceTransformer
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 # Variables, because worker processes also need them.
@@ -18,7 +17,13 @@ BATCH_SIZE = int(os.environ["BATCH_SIZE"])
 ENCODE_SIZE = int(os.environ.get("ENCODE_SIZE", "32"))
 
 
-def embed(model: SentenceTransformer, data: Any) -> Any:
+def load_model() -> Any:
+    from sentence_transformers import SentenceTransformer  # slow, and only workers need it
+
+    return SentenceTransformer(MODEL)
+
+
+def embed(model: Any, data: Any) -> Any:
     """Returns the vectors of one request, or of each request of a batch."""
     if BATCH_SIZE == 1:
         return model.encode(data, batch_size=ENCODE_SIZE).tolist()
@@ -31,7 +36,7 @@ if PEER == "mosec":
 
     class Embed(mosec.Worker):
         def __init__(self) -> None:
-            self.model = SentenceTransformer(MODEL)
+            self.model = load_model()
 
         def forward(self, data: Any) -> Any:
             return embed(self.model, data)
@@ -42,7 +47,7 @@ else:
 
     class Api(litserve.LitAPI):
         def setup(self, device: str) -> None:
-            self.model = SentenceTransformer(MODEL)
+            self.model = load_model()
 
         def decode_request(self, request: Request) -> Any:
             return request

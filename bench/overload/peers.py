@@ -39,6 +39,18 @@ class Server(NamedTuple):
     limit: str = ""
 
 
+class Setup(NamedTuple):
+    server: Server
+    #: Sets the queue limit, unless it is empty.
+    flag: str = ""
+    #: Seconds of work that the queue can hold.
+    longest_wait: float = PATIENCE
+
+    @property
+    def label(self) -> str:
+        return self.flag.lstrip("-").replace("-", " ").replace("=", " ")
+
+
 def list_servers(venv: Path) -> dict[str, Server]:
     mosec = ROOT / "target/reference-venv/bin/python"
     ray = [RAY / "bin/python", Path(__file__).with_name("ray_embed.py"), MODEL]
@@ -60,98 +72,97 @@ def main() -> None:
     # With one thread for the model, the server and the client have a core of their own.
     os.environ.update(HF_HUB_OFFLINE="1", OMP_NUM_THREADS="1", TOKENIZERS_PARALLELISM="false")
     os.environ.update(BATCH_SIZE=str(BATCH_SIZE), MODEL_PACKAGES=sysconfig.get_path("purelib"))
-    comparison = Comparison(*run_model_alone(), options)
+    comparison = Comparison(options)
     servers = list_servers(options.venv)
-    curves = [curve for name in options.servers for curve in comparison.measure(servers[name])]
-    print(format_table(curves, options.loads, comparison.capacity))
+    setups = [setup for name in options.servers for setup in comparison.choose_setups(servers[name])]
+    curves, capacities = comparison.measure(setups)
+    print(format_table(curves, options.loads, capacities))
     site.addsitedir(str(next(RAY.glob("lib/python*/site-packages"))))  # has Matplotlib
-    draw(curves, options.loads, comparison.capacity, PATIENCE, options.picture)
+    draw(curves, options.loads, capacities, PATIENCE, options.picture)
 
 
-def run_model_alone() -> tuple[list[Request], float]:
-    """Returns requests that know their vectors, and the texts per second of the model."""
-    from embeddings import TOLERANCE, paragraphs
-    from sentence_transformers import SentenceTransformer
+class Comparison:
+    def __init__(self, options: argparse.Namespace) -> None:
+        from embeddings import TOLERANCE, paragraphs
+        from sentence_transformers import SentenceTransformer
 
-    def is_right(expected: Any, body: bytes) -> bool:
-        [vector] = json.loads(body)
-        return bool(abs(expected - vector).max() <= TOLERANCE)
+        def is_right(expected: Any, body: bytes) -> bool:
+            [vector] = json.loads(body)
+            return bool(abs(expected - vector).max() <= TOLERANCE)
 
-    model = SentenceTransformer(MODEL)
-    # Texts of similar lengths keep the rate steady in short periods.
-    similar = [text for text in paragraphs() if 60 <= len(model.tokenizer.encode(text, truncation=True)) <= 80]
-    texts = random.Random(0).choices(similar, k=24 * BATCH_SIZE)
-    batches = [texts[first : first + BATCH_SIZE] for first in range(0, len(texts), BATCH_SIZE)]
-    model.encode(batches[0])
-    start = time.perf_counter()
-    checks = [functools.partial(is_right, vector) for batch in batches for vector in model.encode(batch)]
-    rate = len(texts) / (time.perf_counter() - start)
-    return [Request(json.dumps([text]).encode(), check) for text, check in zip(texts, checks, strict=True)], rate
+        self.options, self.model = options, SentenceTransformer(MODEL)
+        # Texts of similar lengths keep the rate steady in short periods.
+        similar = [text for text in paragraphs() if 60 <= len(self.model.tokenizer.encode(text, truncation=True)) <= 80]
+        self.texts = random.Random(0).choices(similar, k=24 * BATCH_SIZE)
+        self.model.encode(self.texts[:BATCH_SIZE])
+        vectors, self.capacity = self.run_model_alone()
+        self.requests = [
+            Request(json.dumps([text]).encode(), functools.partial(is_right, vector))
+            for text, vector in zip(self.texts, vectors, strict=True)
+        ]
 
+    def run_model_alone(self) -> tuple[list[Any], float]:
+        """Returns the vectors, and the texts per second."""
+        start, firsts = time.perf_counter(), range(0, len(self.texts), BATCH_SIZE)
+        vectors = [vector for first in firsts for vector in self.model.encode(self.texts[first : first + BATCH_SIZE])]
+        rate = len(vectors) / (time.perf_counter() - start)
+        log(f"The model alone: {rate:.1f} texts/s")
+        return vectors, rate
 
-class Comparison(NamedTuple):
-    requests: list[Request]
-    #: That of the model alone, so that all servers get the same arrivals.
-    capacity: float
-    options: argparse.Namespace
-
-    def measure(self, server: Server) -> Iterator[Curve]:
-        """Yields the curve with the defaults, and then that with the best limit."""
-        with serve(server) as running:
-            own = client(running, 60).measure_capacity(itertools.cycle(self.requests), 3 * BATCH_SIZE, seconds=4)
-            log(f"  answers/s for clients that wait: {own:.1f}")
-            yield Curve(server.name, self.repeat(running, PATIENCE))
+    def choose_setups(self, server: Server) -> Iterator[Setup]:
+        """Yields the server with its defaults, and then with its best limit."""
+        yield Setup(server)
         if not server.limit:
             return
-        flags = {
-            server.limit.format(seconds=seconds, requests=max(1, round(seconds * own))): seconds
-            for seconds in self.options.limits
-        }
-        sweep = {}
-        for flag, seconds in flags.items() if len(flags) > 1 else ():
-            with serve(server, flag) as running:
-                [sweep[flag]] = self.climb(running, [SWEEP_LOAD], seconds, seed=0)
-        best = max(flags, key=lambda flag: sweep.get(flag, 0))
-        with serve(server, best) as running:
-            rates = self.repeat(running, flags[best])
-        yield Curve(server.name, rates, best.lstrip("-").replace("-", " ").replace("=", " "))
+        first, *others = (
+            Setup(server, server.limit.format(seconds=wait, requests=max(1, round(wait * self.capacity))), wait)
+            for wait in self.options.limits
+        )
+        yield max(first, *others, key=lambda setup: self.climb(setup, [SWEEP_LOAD], seed=0)) if others else first
 
-    def repeat(self, running: RunningServer, longest_wait: float) -> list[tuple[float, ...]]:
-        """Returns the answers per second, by load and round."""
-        rounds = []
+    def measure(self, setups: list[Setup]) -> tuple[list[Curve], list[float]]:
+        """Returns a curve for each setup, and the model's capacity in each round.
+
+        The speed of a machine drifts, so each round covers the model and all setups, in another order.
+        """
+        capacities, rounds = [], []
         for seed in range(self.options.rounds):
-            running.wait_until_ready()  # its request waits behind those that the previous round has left
-            rounds.append(self.climb(running, self.options.loads, longest_wait, seed))
-        return list(zip(*rounds, strict=True))
+            _, self.capacity = self.run_model_alone()
+            capacities.append(self.capacity)
+            order = random.Random(seed).sample(range(len(setups)), len(setups))
+            rounds.append({number: self.climb(setups[number], self.options.loads, seed) for number in order})
+        curves = [
+            Curve(setup.server.name, list(zip(*(rates[number] for rates in rounds), strict=True)), setup.label)
+            for number, setup in enumerate(setups)
+        ]
+        return curves, capacities
 
-    def climb(self, running: RunningServer, loads: Sequence[float], longest_wait: float, seed: int) -> list[float]:
+    def climb(self, setup: Setup, loads: Sequence[float], seed: int) -> list[float]:
         """Raises the load in steps. Returns the answers per second of each, after the queue has had time to fill."""
         requests, schedule, periods, end = itertools.cycle(self.requests), [], [], 0.0
         for load in loads:
-            settled = end + 1 + (longest_wait / (load - 1) if load > 1 else 0)
+            settled = end + 1 + (setup.longest_wait / (load - 1) if load > 1 else 0)
             schedule += poisson(requests, load * self.capacity, end, settled, seed)
             end = settled + self.options.seconds
             schedule += poisson(requests, load * self.capacity, settled, end, seed)
             periods.append((settled, end))
-        results = client(running, PATIENCE).send(schedule)
+        # Some servers use CPU time while idle, so each runs only during its turn.
+        with serve(setup) as running:
+            results = Client([f"127.0.0.1:{running.port}"], PATIENCE).send(schedule)
         if any(each.outcome == WRONG for each in results):
             raise ServerError("a vector differs from that of the model alone")
         rates = [answer_rate(results, *period) for period in periods]
-        print("  answers/s:", *(f"{rate:.1f}" for rate in rates), file=sys.stderr)
+        log("  answers/s:", *(f"{rate:.1f}" for rate in rates))
         return rates
 
 
-def client(running: RunningServer, patience: float) -> Client:
-    return Client([f"127.0.0.1:{running.port}"], patience)
-
-
 @contextlib.contextmanager
-def serve(server: Server, *flags: str) -> Iterator[RunningServer]:
-    command = ["env", *map(str, server.command), "--address=127.0.0.1", "--port={port}", *flags]
+def serve(setup: Setup) -> Iterator[RunningServer]:
+    command = ["env", *map(str, setup.server.command), "--address=127.0.0.1", "--port={port}", *setup.flag.split()]
     start = time.monotonic()
     with RunningServer(shlex.join(command), SERVICE) as running:
         running.wait_until_ready()
-        print(server.name, *flags, f"is ready after {time.monotonic() - start:.0f} s", file=sys.stderr)
+        log(f"{setup.server.name}, {setup.label or 'defaults'}: ready after {time.monotonic() - start:.0f} s")
         yield running
 
 
