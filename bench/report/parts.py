@@ -26,18 +26,23 @@ _RUN = (
 )
 _ONCE = "--rounds 1 --seconds 1"
 _THRICE = "--rounds 3 --seconds 3"
+# One shape of each kind, and those with the lowest shares. Two slow cores can load only six services at a time.
+_SHAPES = (
+    "fixed batches slow-batches many-tenants stages loop generator engine engine-unlimited impatient impatient-stages "
+    "keys keys-tenants failing"
+)
 
 PARTS = {
     "model": Part(
         f"{_EMBEDDINGS} single --litserve {{models}}/bin/python --mosec {_REFERENCE} "
         "--model-batch-sizes 4 --peer-batch-sizes 1",
-        420,
+        680,
         "--rounds 5",
         "--servers embedded --rounds 1",
     ),
     "overload": Part(
         "{models}/bin/python bench/overload/peers.py {wheel} --picture {picture}",
-        980,
+        1400,
         "--rounds 3 --seconds 5 --loads 0.8 2 10",
         f"--loads 2 --limits 1 {_ONCE}",
     ),
@@ -49,14 +54,14 @@ PARTS = {
     ),
     "echo": Part(f"{_RUN} echo", 120, f"--connections 1 16 {_THRICE}", f"--connections 1 {_ONCE}"),
     "jobs-empty": Part(f"{_JOBS} empty", 110, "--rounds 3", "--rounds 1 --scale 0.02"),
-    "starts": Part(f"{{models}}/bin/python bench/starts/starts.py {_RAY} --spare", 340, "--rounds 3", "--rounds 1"),
+    "starts": Part(f"{{models}}/bin/python bench/starts/starts.py {_RAY} --spare", 570, "--rounds 3", "--rounds 1"),
     "payloads": Part(f"{_RUN} transfer --connections 8", 115, _THRICE, _ONCE),
     "jobs-model": Part(f"{_JOBS} model", 220, "--rounds 3", "--rounds 1 --scale 0.2"),
     "jobs-growth": Part(f"{_JOBS} growth", 120, "--rounds 3 --scale 0.2", "--rounds 1 --scale 0.002"),
     "tensors": Part(f"{_TENSORS} echo", 100, "--rounds 3 --seconds 2", _ONCE),
     # The cost of the server is smaller than the variation between rounds, so this needs many of them.
     "tensors-onnx": Part(f"{_TENSORS} onnx", 270, "--rounds 15 --seconds 3", _ONCE),
-    "queries": Part(f"{_EMBEDDINGS} queries --servers embedded", 75, "--rounds 3", "--list-size 20 --rounds 1"),
+    "queries": Part(f"{_EMBEDDINGS} queries --servers embedded", 110, "--rounds 3", "--list-size 20 --rounds 1"),
     "autoscaling": Part(
         "{ray}/bin/python bench/autoscaling/compare.py --picture {picture}",
         315,
@@ -74,12 +79,12 @@ PARTS = {
     ),
     "overload-shapes": Part(
         f"{_PYTHON} bench/overload/shapes.py {{wheel}}",
-        1200,
-        "--rounds 3 --loads 1.25 2 10 --parallel 12",
+        1300,
+        f"--rounds 3 --loads 1.25 2 10 --shapes {_SHAPES}",
         "--shapes fixed keys failing --loads 10 --seconds 1",
     ),
     "sockets": Part(
-        f"{_TOOLS} bench/sockets/compare.py", 260, "--rounds 3 --seconds 4", "--connections 20 --seconds 1"
+        f"{_TOOLS} bench/sockets/compare.py", 310, "--rounds 3 --seconds 4", "--connections 20 --seconds 1"
     ),
     "advice": Part(f"{_PYTHON} bench/advice.py", 115, smoke="--only long-window"),
     "instructions": Part(f"{_PYTHON} bench/instructions.py {_PYTHON}", 90, "--rounds 3", "--rounds 1"),
