@@ -26,7 +26,7 @@ _RUN = (
 )
 _ONCE = "--rounds 1 --seconds 1"
 _THRICE = "--rounds 3 --seconds 3"
-# One shape of each kind, and those with the lowest shares. Two slow cores can load only six services at a time.
+# All shapes would take too long. `few-tenants` also needs more than two slow cores for its load of 10.
 _SHAPES = (
     "fixed batches slow-batches many-tenants stages loop generator engine engine-unlimited impatient impatient-stages "
     "keys keys-tenants failing"
