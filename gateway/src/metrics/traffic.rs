@@ -13,7 +13,7 @@ pub(crate) struct Traffic {
     errors: AtomicU64,
     slow: AtomicU64,
     abandoned: AtomicU64,
-    /// The `errors` without those of jobs.
+    /// The `errors` without those of jobs, but with those of older revisions' sessions.
     pub(super) errors_of_clients: AtomicU64,
     /// The requests to other gateways, without jobs.
     pub(crate) other_clients: parking_lot::Mutex<Counts>,
@@ -38,6 +38,14 @@ impl Traffic {
         let max_latency = pipeline.rollout.thresholds.max_p99;
         if max_latency.is_some_and(|max| latency > max) && !super::jobs::is_attempt() {
             self.slow.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Counts a request that another revision has served. It must neither revert nor promote this one.
+    #[cold]
+    pub(crate) fn record_outside_rollout(&self, code: ErrorCode) {
+        if is_service_failure(code) && !super::jobs::is_attempt() {
+            self.errors_of_clients.fetch_add(1, Ordering::Relaxed);
         }
     }
 

@@ -8,7 +8,7 @@ use mosec_dispatch::{
     AffinityKey, Outcome, Payload, Request, Responder, ResponseSink, Returned, SessionTarget, Stream,
     TracedStages, Tunnel, affinity, crash_check, pin,
 };
-use mosec_types::{ErrorCode, ReplicaId, RequestId};
+use mosec_types::{ErrorCode, ReplicaId, RequestId, Revision};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -92,6 +92,7 @@ pub(super) fn enqueue(
         }
         let successor = router.select_successor(route, &received.method, http_headers);
         *route = successor.inspect_err(|&code| count_rejection(route, code))?;
+        received.mark_other_revision(route);
         is_last_attempt = true;
     }
 }
@@ -131,6 +132,7 @@ pub(super) struct ReceivedRequest {
 /// The way to the only process that may get a request.
 pub(super) struct Session {
     pub(super) node: u32,
+    revision: Revision,
     /// Set before each attempt.
     pub(super) target: Option<SessionTarget>,
     /// The key and the first lines for a new session, if the request may begin one after this one is lost.
@@ -174,18 +176,29 @@ impl ReceivedRequest {
     }
 
     /// Lets only the process of `owner` serve the request, if it names one.
-    pub(super) fn bind_to_session(&mut self, route: &Route, owner: pin::Owner, may_restart: bool) {
+    pub(super) fn bind_to_session(&mut self, route: &mut Arc<Route>, owner: pin::Owner, may_restart: bool) {
         let Some(pin::Process { node, .. }) = owner.process else {
             return;
         };
         let line = pin::session_line(owner, &pin::scope(&route.pipeline, route.last_stage));
         self.session = Some(Box::new(Session {
             node,
+            revision: owner.stage.revision,
             target: None,
             restart: may_restart.then(|| (self.affinity, self.first_lines.clone())),
         }));
         (self.is_pinned, self.affinity) = (true, Some(affinity::key_of(line.as_bytes())));
         self.first_lines = [&self.first_lines, line.as_bytes()].concat().into();
+        self.mark_other_revision(route);
+    }
+
+    /// Keeps the result out of the rollout of `route` if the session belongs to another revision.
+    fn mark_other_revision(&self, route: &mut Arc<Route>) {
+        if let Some(session) = &self.session
+            && session.revision != route.first_stage.revision
+        {
+            Arc::make_mut(route).is_for_other_revision = true;
+        }
     }
 
     /// Lets any replica serve the request of a lost session. Returns false if it has to fail instead.

@@ -69,6 +69,8 @@ pub(crate) struct Route {
     pub(crate) replicas: Vec<u32>,
     /// Whether another revision gets a share of the requests.
     pub(crate) has_rollout: bool,
+    /// Whether a replica of another revision responds. Only set in the copy for one request of a session.
+    pub(crate) is_for_other_revision: bool,
     pub(crate) metrics: Arc<RevisionMetrics>,
     /// `None` if the route never responds with a stream.
     stream_metrics: Option<StreamMetrics>,
@@ -171,7 +173,10 @@ impl Route {
     /// Counts the result of a request for the rollout of its revision. The latency of a stream is the time to
     /// its first part.
     pub(crate) fn record_result(&self, code: ErrorCode, latency: Duration) {
-        self.metrics.traffic.record(&self.pipeline, code, latency);
+        match self.is_for_other_revision {
+            true => self.metrics.traffic.record_outside_rollout(code),
+            false => self.metrics.traffic.record(&self.pipeline, code, latency),
+        }
     }
 
     /// Starts to measure a stream, if the route has streams. `started`: when its request arrived.
@@ -292,6 +297,7 @@ pub(super) fn routes_of<'a>(
                 nodes,
                 replicas: deployment.replica_counts(),
                 has_rollout: deployment.weight < 100,
+                is_for_other_revision: false,
                 metrics: metrics.clone(),
                 stream_metrics: (kind != RouteKind::Batches).then(|| metrics.streams(&route.path)),
             })

@@ -107,7 +107,8 @@ pub(super) async fn prepare(
         received.ask_for_crash_check();
     }
     if let Some(owner) = owner {
-        received.bind_to_session(route, owner, sticky::is_page_load(route, request));
+        let may_restart = sticky::is_page_load(route, request);
+        received.bind_to_session(route, owner, may_restart);
     }
     let prepared = Prepared {
         id,
