@@ -149,6 +149,24 @@ def test_idle_sessions_outlast_scaling_down_a_canary_and_an_update(cluster: Clus
     wait_until(lambda: not any(is_running(session.pid) for session in sessions), "a deletion ends all sessions")
 
 
+def test_sessions_of_a_replaced_revision_do_not_count_for_rollouts(cluster: Cluster) -> None:
+    cluster.deploy(manifest("header", replicas=1))
+    old = Session(cluster.url, "header")
+    cluster.deploy(manifest("header", name="new", replicas=1))
+    wait_until(lambda: len(cluster.json("describe", "app")["revisions"]) == 1, "the old revision is removed")
+    wait_until(lambda: str(old.pid) in cluster.mosectl("status", "app").split(), "the status lists the old process")
+    for _ in range(3):
+        assert fetch(f"{cluster.url}/header/x?broken={old.pid}", headers=old.headers).status == 500
+        old.check(cluster.url)
+    Session(cluster.url, "header").check(cluster.url)
+
+    def traffic() -> Any:
+        return next(each["traffic"] for each in cluster.status()["pipelines"] if each["name"] == "app")
+
+    wait_until(lambda: traffic()["requests"] >= 2, "the leader has the counts")
+    assert traffic() == {"requests": 2, "errors": 0, "slow": 0}
+
+
 def test_sessions_end_after_the_drain_timeout_and_with_their_node(cluster: Cluster) -> None:
     cluster.deploy(manifest("field", replicas=1, drain_timeout="1s"))
     old = Session(cluster.url, "field")

@@ -100,6 +100,9 @@ pub(crate) struct NodeReport {
     pub(crate) replicas: u32,
     /// Number of workers that are no longer placed there and are finishing their requests.
     pub(crate) leaving: u32,
+    /// The workers that `leaving` counts.
+    #[serde(skip)]
+    pub(crate) leaving_workers: Vec<LeavingWorker>,
     /// Models of the GPUs that it offers, in the order of their numbers.
     pub(crate) gpus: Vec<String>,
     /// The number of each GPU in `gpus`.
@@ -123,6 +126,30 @@ pub(crate) struct NodeReport {
     /// Number of gateways and agents that reach it over QUIC, and only over TCP.
     pub(crate) quic_links: u32,
     pub(crate) tcp_links: u32,
+}
+
+/// Worker that finishes its requests. The names are `None` if its revision has been removed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct LeavingWorker {
+    pub(crate) pipeline: Option<PipelineName>,
+    revision: u64,
+    stage: Option<String>,
+    replica: u32,
+    pid: Option<u32>,
+}
+
+impl LeavingWorker {
+    fn new(worker: &WorkerStatus, deployments: &[Deployment]) -> Self {
+        let deployment = deployments.iter().find(|it| it.revision == worker.stage.revision);
+        let stage = deployment.and_then(|it| it.spec.stage(worker.stage.stage));
+        Self {
+            pipeline: deployment.map(|it| it.spec.name.clone()),
+            revision: worker.stage.revision.0,
+            stage: stage.map(|it| it.name.clone()),
+            replica: worker.replica.0,
+            pid: worker.pid,
+        }
+    }
 }
 
 /// Report of a process that cannot reach a node.
@@ -580,6 +607,7 @@ fn reported_node(status: proto::NodeStatus) -> Option<Result<ReportedNode, Conve
                 draining: node.draining,
                 replicas: 0,
                 leaving: 0,
+                leaving_workers: Vec::new(),
                 gpus: node
                     .capacity
                     .offered_gpus()
@@ -620,10 +648,12 @@ fn with_replica_counts(nodes: Vec<ReportedNode>, deployments: &[Deployment]) -> 
                     && !here.contains(&(worker.stage.revision, worker.stage.stage, worker.replica))
             }
         };
-        let leaving = node.workers.iter().filter(is_leaving).count();
+        let leaving = node.workers.iter().filter(is_leaving);
+        let leaving = Vec::from_iter(leaving.map(|worker| LeavingWorker::new(worker, deployments)));
         NodeReport {
             replicas: here.len().try_into().unwrap_or(u32::MAX),
-            leaving: leaving.try_into().unwrap_or(u32::MAX),
+            leaving: leaving.len().try_into().unwrap_or(u32::MAX),
+            leaving_workers: leaving,
             ..node.report
         }
     };

@@ -54,7 +54,7 @@ pub(crate) fn render(report: &Report) -> String {
     text
 }
 
-/// Names the nodes with stopping workers. These are in no table, although a job or a WebSocket may keep one for long.
+/// Lists the stopping workers, because a job, a session or a WebSocket may keep one for long.
 fn append_stopping_workers(text: &mut String, report: &Report) {
     let nodes = report.nodes.iter().filter(|it| it.leaving > 0);
     let nodes = Vec::from_iter(nodes.map(|it| it.name.clone()));
@@ -65,6 +65,26 @@ fn append_stopping_workers(text: &mut String, report: &Report) {
             "\nnote: stopping workers on {nodes} keep their resources until their jobs, sessions and requests end"
         );
     }
+    let mut table = new_table(&["PIPELINE", "REVISION", "STAGE", "REPLICA", "NODE", "STATE", "PID"]);
+    for node in &report.nodes {
+        for worker in &node.leaving_workers {
+            table.add_row([
+                worker.pipeline.as_ref().map_or_else(dash, ToString::to_string),
+                worker.revision.to_string(),
+                worker.stage.clone().unwrap_or_else(dash),
+                worker.replica.to_string(),
+                node.name.clone(),
+                if node.health == "up" {
+                    "draining"
+                } else {
+                    "unknown"
+                }
+                .to_owned(),
+                worker.pid.map_or_else(dash, |pid| pid.to_string()),
+            ]);
+        }
+    }
+    append_section(text, table, "");
 }
 
 /// Leaves out failures that a later revision has corrected, because they would look like present problems.

@@ -498,6 +498,22 @@ fn a_worker_without_a_placement_is_leaving_while_its_node_may_only_pause() {
 }
 
 #[test]
+fn stopping_workers_are_listed_even_if_their_revision_is_removed() {
+    let mut status = response();
+    let workers = [
+        worker(7, 1, 2, WorkerState::Draining),
+        worker(3, 0, 1, WorkerState::Draining),
+    ];
+    status.nodes = vec![node("a", NodeHealth::Up, &workers)];
+    status.deployments = vec![deployment("ocr", 7, Phase::Retiring, vec![])];
+    let text = table::render(&Report::try_from(status).unwrap());
+    for row in ["ocr 7 find 2 a draining 4002", "- 3 - 1 a draining 4001"] {
+        let is_row = |line: &str| line.split_whitespace().eq(row.split(' '));
+        assert!(text.lines().any(is_row), "{text}");
+    }
+}
+
+#[test]
 fn only_the_json_keeps_a_corrected_failure() {
     let mut response = response();
     response
