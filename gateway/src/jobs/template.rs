@@ -90,7 +90,7 @@ pub(super) fn for_batch(
             .map(|name| (name.to_string(), target(Some(&name))))
             .collect(),
         other: target(None),
-        mended_by: None,
+        ..Routes::default()
     };
     (!routes.is_empty()).then_some(routes)
 }

@@ -72,17 +72,22 @@ def test_only_the_failed_lines_of_a_batch_run_again(
     assert second.metadata == {"retry_of": first.id}
     assert f"already retried as {new}" in jobs.run("retry", first.id, status=1).stderr
 
-    # `mosectl batch` deletes the files of its batches, and does not link a retry to them.
-    (tmp_path / "in").write_text(json.dumps({"needs": str(tmp_path / "font")}))
-    command = ["mosectl", "batch", f"{client.url}/a", str(tmp_path / "in"), str(tmp_path / "out")]
-    sandbox.run(*command, status=5)
-    (tmp_path / "font").touch()
-    sandbox.run(*command, "--retry-failed")
-    sandbox.wait_until(lambda: "not grouped" in jobs("errors")["errors"][0]["error"], "the removal of the lines")
-    [group] = jobs("errors")["errors"]
-    [pipeline] = shown["pipelines"]
-    assert f"`mosectl logs {pipeline} --tail all`" in group["error"]
-    jobs("delete", group["example"])
+
+def test_the_most_frequent_errors_outlast_the_files_of_mosectl_batch(
+    sandbox: Cluster, client: Client, jobs: Jobs, tmp_path: Path
+) -> None:
+    names = ["font"] * 3 + [f"model{number}" for number in range(11)]
+    bodies = [body for name in names for body in ({"needs": str(tmp_path / name)}, {})]
+    (tmp_path / "in").write_text("\n".join(map(json.dumps, bodies)))
+    sandbox.run("mosectl", "batch", f"{client.url}/a", str(tmp_path / "in"), str(tmp_path / "out"), status=5)
+    [batch] = jobs.ids("--state=failed")
+    shown = jobs("show", batch)
+    assert shown["bytes"] == 0
+    font, rest, *models = jobs("errors")["errors"]
+    assert (font["count"], font["example"]) == (3, f"{batch}_0") and "no font" in font["error"]
+    assert len(models) == 9 and all("no model" in group["error"] for group in models)
+    assert rest["count"] == 2 and f"`mosectl logs {shown['pipelines'][0]} --tail all`" in rest["error"]
+    jobs("delete", batch)
     assert jobs.ids("--state=failed") == jobs("errors")["errors"] == []
 
 

@@ -99,7 +99,7 @@ impl Batch {
             .map(|(id, lines)| (self.finished.is_some() && lines > 0).then_some(id))
     }
 
-    pub(super) fn files(&self) -> [(&str, u64); 2] {
+    pub(crate) fn files(&self) -> [(&str, u64); 2] {
         [
             (&self.output_file, self.succeeded),
             (&self.error_file, self.failed),
@@ -243,6 +243,32 @@ impl Store {
         tx.commit().await
     }
 
+    /// Returns the finished batch that has this error file, unless the file is deleted.
+    pub(crate) async fn batch_of_error_file(&self, id: &str, owner: &str) -> Result<Option<Batch>> {
+        let file = self.file(id, owner).await?;
+        let Some((batch, _kind)) = file.as_ref().and_then(|file| file.name.rsplit_once('_')) else {
+            return Ok(None);
+        };
+        Ok(self.batch(batch, owner).await?.filter(|it| it.error_file == id))
+    }
+
+    /// Sets [`Routes::kept_errors`]. Does nothing if the file is already deleted, because they may then be incomplete.
+    pub(crate) async fn set_kept_errors(
+        &self,
+        batch: &Batch,
+        errors: Vec<(String, u64, String)>,
+    ) -> Result<()> {
+        let mut tx = self.db().write().await?;
+        let sql = "SELECT routes FROM mosec_batches WHERE id = $1 \
+            AND EXISTS (SELECT 1 FROM mosec_files WHERE id = error_file AND is_visible = 1)";
+        if let Some(row) = tx.query(sql, params![&batch.id]).await?.pop() {
+            let mut routes = Routes::from_stored(&row.text(0));
+            routes.kept_errors = errors;
+            set_routes(&mut tx, &batch.id, &routes).await?;
+        }
+        tx.commit().await
+    }
+
     /// Lets a batch end early, unless it is already ending or finished.
     pub async fn stop_batch(&self, id: &str, owner: &str, ending: &Ending) -> Result<Option<Batch>> {
         let mut tx = self.db().write().await?;
@@ -272,11 +298,7 @@ pub(super) async fn finish(mut tx: Tx, batch: &Batch) -> Result<()> {
     if batch.failed == 0 || batch.ending == Some(Ending::Cancelled) {
         let mut routes = Routes::from_stored(&row.text(1));
         routes.clear_heads();
-        tx.query(
-            "UPDATE mosec_batches SET routes = $2 WHERE id = $1",
-            params![&batch.id, encode(&routes)],
-        )
-        .await?;
+        set_routes(&mut tx, &batch.id, &routes).await?;
     }
     for ((file, lines), kind) in batch.files().into_iter().zip(["output", "error"]) {
         match lines {
@@ -305,12 +327,16 @@ async fn mark_mended(tx: &mut Tx, retry: &Batch) -> Result<()> {
             let mut routes = Routes::from_stored(&row.text(0));
             routes.clear_heads();
             routes.mended_by = Some(retry.id.clone());
-            let sql = "UPDATE mosec_batches SET routes = $2 WHERE id = $1";
-            tx.query(sql, params![&id, encode(&routes)]).await?;
+            set_routes(tx, &id, &routes).await?;
             earlier = decode::<BatchRequest>(row.text(1).as_bytes())?.retry_of;
         }
     }
     Ok(())
+}
+
+async fn set_routes(tx: &mut Tx, id: &str, routes: &Routes) -> Result<()> {
+    let sql = "UPDATE mosec_batches SET routes = $2 WHERE id = $1";
+    tx.query(sql, params![id, encode(routes)]).await.map(drop)
 }
 
 /// Returns the share of the quota that a batch has until it is deleted.

@@ -19,6 +19,9 @@ pub struct Routes {
     /// The retry in which the last failed lines of the batch have succeeded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mended_by: Option<String>,
+    /// The most frequent errors of a deleted error file, each with its count and the ID of one line.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kept_errors: Vec<(String, u64, String)>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -2,19 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
-
-use super::errors::{self, ErrorGroup, merge_errors, one_line};
+use super::batch_errors::group_errors;
+use super::errors::one_line;
 use super::ids::{Kind, shorten};
 use super::messages::{Action, Answer, Item, Lines};
 use super::selection::{Selection, parse_queue};
-use crate::bulk::{Batch, ERROR_BYTES, Ending, Listed, Routes};
+use crate::bulk::{Batch, Ending, Listed, Routes};
 use crate::{Result, Status, Store};
 
 const PAGE: usize = 100;
 /// The limit for actions that need statements for each batch.
 const SMALL_PAGE: usize = 4;
-const MAX_GROUPS: usize = 100;
 
 pub(super) async fn run(store: &Store, selection: &Selection<'_>) -> Result<Answer> {
     let page = store.batches_between(selection.id_range(), PAGE).await?;
@@ -34,7 +32,7 @@ pub(super) async fn run(store: &Store, selection: &Selection<'_>) -> Result<Answ
             continue;
         }
         if selection.action == Action::Errors {
-            answer.errors.extend(group_errors(store, batch, &item).await?);
+            answer.errors.extend(group_errors(store, listed, &item).await?);
         }
         match selection.action.is_change() {
             true => change(store, selection, listed, &mut answer).await?,
@@ -94,42 +92,6 @@ fn describe(Listed { batch, routes, bytes }: &Listed) -> Item {
             .map_or(batch.expires, |end| end.saturating_add(batch.request.keep_ms)),
         ..Item::default()
     }
-}
-
-async fn group_errors(store: &Store, batch: &Batch, item: &Item) -> Result<Vec<ErrorGroup>> {
-    let group = |error, count, example: &str| ErrorGroup {
-        error,
-        kind: Kind::Batch,
-        count,
-        example: example.to_owned(),
-    };
-    let (mut groups, exceptions) = (Vec::new(), store.exceptions(batch).await?);
-    let add = |line: Value| {
-        let id = line["id"].as_str().unwrap_or_default();
-        let error = errors::of_line(&line, exceptions.get(id).map(String::as_str));
-        groups.push(group(error, 1, id));
-    };
-    store.read_failed_lines(batch, ERROR_BYTES, add).await?;
-    merge_errors(&mut groups);
-    groups.truncate(MAX_GROUPS);
-    let rest = batch
-        .failed
-        .saturating_sub(groups.iter().map(|group| group.count).sum());
-    if rest > 0 {
-        let pipeline = match item.pipelines.as_slice() {
-            [only] => only.as_str(),
-            _ => "PIPELINE",
-        };
-        groups.push(group(
-            format!(
-                "not grouped: see the results, and for exceptions \
-                `mosectl logs {pipeline} --tail all` or the script's log"
-            ),
-            rest,
-            &batch.id,
-        ));
-    }
-    Ok(groups)
 }
 
 async fn change(

@@ -3,6 +3,7 @@
 //! An [`Operation`] does a bounded amount of work, and its [`Answer`] says where to continue. Both travel as JSON between
 //! releases.
 
+mod batch_errors;
 mod batches;
 mod errors;
 mod files;

@@ -28,6 +28,10 @@ pub(super) async fn retrieve(call: &Call<'_>, id: &str) -> Reply {
 }
 
 pub(super) async fn delete(call: &Call<'_>, id: &str) -> Reply {
+    // The deletion must still be tried, because it may free a full disk.
+    if let Err(error) = call.store.keep_errors(id, &call.owner).await {
+        tracing::warn!(%error, "cannot keep the errors of a deleted file for `mosectl jobs errors`");
+    }
     match call.store.delete_file(id, &call.owner).await? {
         true => Ok(respond(&json!({"id": id, "object": "file", "deleted": true}))),
         false => Err(Refusal::UnknownFile),
