@@ -118,6 +118,15 @@ pub(super) struct Written {
     pub(super) warnings: BTreeMap<String, (u64, String)>,
 }
 
+impl Written {
+    /// Returns the texts that begin with the place of a request.
+    pub(super) fn places(&mut self) -> impl Iterator<Item = &mut String> {
+        let warnings = self.warnings.values_mut().map(|(_, place)| place);
+        let server_error = self.first_server_error.as_mut().map(|(place, _)| place);
+        warnings.chain(server_error).chain(&mut self.first_failure)
+    }
+}
+
 pub(super) struct Journal {
     pub(super) dir: PathBuf,
     pub(super) state: State,

@@ -41,6 +41,7 @@ use self::source::Source;
 use self::transfer::Transfer;
 use crate::failure::{Exit, Failure, Result};
 use crate::options::Output;
+use crate::report::format::count;
 use crate::terminal::sanitize;
 
 const OPENAPI: &str = "/openapi/metadata.json";
@@ -96,7 +97,14 @@ pub(crate) async fn run(api: &Api, settings: &Settings, format: Output) -> Resul
     } else {
         Transfer::new(api, &mut journal, input, &mut bar).run().await?;
     }
-    report(destination.publish(&mut journal)?, &settings.results, bar, format)
+    let written = destination.publish(&mut journal)?;
+    report(
+        written,
+        &settings.results,
+        &destination.locate_errors(),
+        bar,
+        format,
+    )
 }
 
 pub(crate) async fn cancel(api: &Api, output: &Path, format: Output) -> Result {
@@ -290,7 +298,7 @@ async fn check_route(api: &Api) -> Result {
     }
 }
 
-fn report(written: Written, output: &Path, mut bar: Bar, format: Output) -> Result {
+fn report(written: Written, output: &Path, errors_at: &str, mut bar: Bar, format: Output) -> Result {
     let (total, output) = (
         count(written.lines, bar.unit),
         sanitize(&output.to_string_lossy()),
@@ -322,10 +330,6 @@ fn report(written: Written, output: &Path, mut bar: Bar, format: Output) -> Resu
     };
     let problem = anyhow!("{} of {total} failed, first {first}", written.failed);
     Err(Failure::new(Exit::FailedLines, problem).hint(format!(
-        "their lines in {output} have the field \"error\". To run them again, add --retry-failed{for_files}"
+        "{errors_at}. To run them again, add --retry-failed{for_files}"
     )))
-}
-
-fn count(number: u64, unit: &str) -> String {
-    format!("{number} {unit}{}", if number == 1 { "" } else { "s" })
 }

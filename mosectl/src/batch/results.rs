@@ -44,7 +44,7 @@ impl<'a> Appender<'a> {
             written.failed += 1;
             written
                 .first_failure
-                .get_or_insert_with(|| format!("{unit} {place}: {value:.SHOWN_CHARS$}"));
+                .get_or_insert_with(|| format!("{unit} {place}: {:.SHOWN_CHARS$}", shown_error(value)));
         }
         if status.starts_with('5')
             && let Some(id) = request_id.as_ref().filter(|id| !id.is_empty())
@@ -66,6 +66,15 @@ impl<'a> Appender<'a> {
         self.written.bytes = self.writer.get_ref().metadata()?.len();
         Ok(())
     }
+}
+
+/// Returns the message of an error that has nothing else. It stays a JSON string, and so on one line.
+fn shown_error(error: &str) -> &str {
+    only_field(error, "message").unwrap_or(error)
+}
+
+fn only_field<'a>(object: &'a str, name: &str) -> Option<&'a str> {
+    Some(fields(object).filter(|all| all.len() == 1)?.get(name)?.get())
 }
 
 /// Appends the output file and the error file of a batch, which are both in the order of the input.
@@ -99,10 +108,7 @@ pub(super) fn failure(status: Option<u16>, message: &str) -> Outcome {
 
 /// Removes `{"error": ...}` around a body, because the output has its own field of this name.
 pub(super) fn unwrap_error(body: &str) -> &str {
-    let wrapper = fields(body).filter(|body| body.len() == 1);
-    wrapper
-        .and_then(|body| Some(body.get("error")?.get()))
-        .unwrap_or(body)
+    only_field(body, "error").unwrap_or(body)
 }
 
 fn next_line(file: &mut impl BufRead) -> Result<Option<(u64, Outcome)>> {

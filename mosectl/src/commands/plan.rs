@@ -16,7 +16,7 @@ use crate::deploy::{bundle, difference, identical_revision, prepare, print_warni
 use crate::failure::{Failure, Result, VERSION_MISMATCH};
 use crate::options::Output;
 use crate::options::file::PipelineFile;
-use crate::report::format::new_table;
+use crate::report::format::{count, new_table};
 use crate::terminal;
 
 #[derive(Debug, clap::Args)]
@@ -104,7 +104,8 @@ pub(crate) async fn run(args: Args) -> Result {
         };
     }
     let failure = Failure::from(anyhow!(
-        "cannot place {unplaced} replicas in addition to the running ones"
+        "cannot place {} in addition to the running ones",
+        count(unplaced as u64, "replica")
     ));
     Err(match proposal {
         Some(proposal) => failure.hint(terminal::sanitize(&proposal)),

@@ -21,6 +21,15 @@ pub(crate) fn new_table(header: &[&str]) -> Table {
     table
 }
 
+/// Returns a number with the singular or the plural of a noun.
+pub(crate) fn count(number: u64, noun: &str) -> String {
+    match (number, noun) {
+        (1, _) => format!("1 {noun}"),
+        (_, "batch") => format!("{number} batches"),
+        _ => format!("{number} {noun}s"),
+    }
+}
+
 pub(crate) fn indent(text: &str) -> String {
     let lines: Vec<_> = sanitize(text)
         .trim_end()

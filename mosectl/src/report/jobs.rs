@@ -4,7 +4,7 @@ use mosec_jobs::Status;
 use mosec_jobs::operate::{Action, Answer, ErrorGroup, Item, Kind};
 use serde::Serialize;
 
-use super::format::{dash, format_size, format_time, new_table, summarize_error};
+use super::format::{self, dash, format_size, format_time, new_table, summarize_error};
 
 #[derive(Default, Serialize)]
 pub(crate) struct List {
@@ -97,7 +97,7 @@ impl Errors {
             Some(0) => text,
             Some(count) => format!(
                 "{text}not counted: {} that failed and will run again; see `mosectl logs`\n",
-                plural(count, "job")
+                format::count(count, "job")
             ),
             None => text + "errors of jobs that will run again are only in the workers' logs\n",
         }
@@ -151,7 +151,7 @@ impl Changes {
             counts
                 .iter()
                 .filter(|it| it.0 > 0)
-                .map(|&(count, noun)| plural(count, noun)),
+                .map(|&(count, noun)| format::count(count, noun)),
         );
         let mut text = format!(
             "{verb} {}",
@@ -197,7 +197,7 @@ fn progress(item: &Item) -> Option<String> {
         format!(
             "{} of {} succeeded, {} {rest}",
             it.succeeded,
-            plural(it.total, "line"),
+            format::count(it.total, "line"),
             it.failed
         )
     });
@@ -207,18 +207,10 @@ fn progress(item: &Item) -> Option<String> {
 fn error_table(groups: &[ErrorGroup]) -> String {
     let mut table = new_table(&["FAILED", "EXAMPLE", "ERROR"]);
     for group in groups {
-        let count = plural(group.count, if group.kind == Kind::Job { "job" } else { "line" });
+        let count = format::count(group.count, if group.kind == Kind::Job { "job" } else { "line" });
         table.add_row([&count, &group.example, &group.error]);
     }
     table.trim_fmt() + "\n"
-}
-
-fn plural(count: u64, noun: &str) -> String {
-    match (count, noun) {
-        (1, _) => format!("1 {noun}"),
-        (_, "batch") => format!("{count} batches"),
-        _ => format!("{count} {noun}s"),
-    }
 }
 
 fn time(unix_ms: i64) -> String {

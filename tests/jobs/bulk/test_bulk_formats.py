@@ -88,6 +88,14 @@ def test_tables_as_spreadsheets_save_them_give_the_results_of_the_clean_one(user
         ]
 
 
+@pytest.mark.parametrize(("output", "kind"), [("out", "field"), ("out.csv", "column")])
+def test_a_failure_names_the_row_that_a_spreadsheet_shows(user: User, output: str, kind: str) -> None:
+    user.write({"in.csv": 'id,text\n1,"a\nb\nc"\n2,bad\n'})
+    error = user.batch(f"/typed in.csv {output}", 5)
+    assert 'first line 5 (row 3 in a spreadsheet): "request validation error: as requested"' in error
+    assert f'the {kind} "error"' in error
+
+
 def test_a_table_has_the_input_beside_the_results_and_no_formulas(user: User) -> None:
     user.write({"in.csv": "id;status;text;price\n007;new;=1+1;-2,5\n008;@old;bad;\n"})
     assert "1 of 2 rows failed, first line 3" in user.batch("/typed in.csv out.csv", 5)

@@ -18,6 +18,7 @@ use super::input::CHANGED;
 use super::journal::{self, Journal, Written};
 use super::settings::{Format, Settings};
 use super::source::{Item, Items, Source};
+use crate::terminal::sanitize;
 
 pub(super) struct Destination<'a> {
     settings: &'a Settings,
@@ -111,7 +112,19 @@ impl<'a> Destination<'a> {
             let _ = checksum::save(self.source, output);
         }
         written.lines += self.kept.get();
+        if let Source::Table(table) = self.source {
+            written.places().for_each(|text| table.add_row_number(text));
+        }
         Ok(written)
+    }
+
+    /// Says where the output has the errors.
+    pub(super) fn locate_errors(&self) -> String {
+        let output = sanitize(&self.settings.results.to_string_lossy());
+        match self.sheet {
+            Some(_) => format!("{output} has the reasons in the column \"error\""),
+            None => format!("their lines in {output} have the field \"error\""),
+        }
     }
 
     fn write(&self, new: &Path, path: &Path) -> Result<()> {

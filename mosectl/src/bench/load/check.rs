@@ -10,8 +10,9 @@ use super::exchange::exchange;
 use crate::bench::input::{Sample, Target};
 use crate::bench::results::outcome::{Cause, Fault, Success, millis};
 use crate::bench::results::plan::Plan;
-use crate::bench::results::words::{count, time};
+use crate::bench::results::words::time;
 use crate::failure::{Failure, Result};
+use crate::report::format::count;
 use crate::terminal::{Progress, print_to_stderr};
 
 /// Time after which the user is told why a response may take long.

@@ -13,7 +13,7 @@ use crate::bench::input::Target;
 use crate::bench::results::level::{Level, Tally};
 use crate::bench::results::plan::Plan;
 use crate::bench::results::timing;
-use crate::bench::results::words::count;
+use crate::report::format::count;
 use crate::terminal::Progress;
 
 /// Pause of a client after a failure that may cost the service no time. A flood of them would slow down the others.

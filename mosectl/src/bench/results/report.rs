@@ -6,7 +6,8 @@ use super::bottleneck::{self, Finding};
 use super::level::{Level, VALUES_FOR_P99};
 use super::outcome::millis;
 use super::plan::{GROWTH, MAX_AUTOMATIC_CLIENTS, Plan};
-use super::words::{count, time};
+use super::words::time;
+use crate::report::format::count;
 
 /// Above this share, responses wait noticeably for the threads of this process.
 const MAX_CLIENT_BUSY: f64 = 0.75;

@@ -5,7 +5,8 @@ use indexmap::IndexMap;
 use super::level::{Level, Times, VALUES_FOR_P99};
 use super::report::Report;
 use super::timing::Part;
-use super::words::{count, number, time};
+use super::words::{number, time};
+use crate::report::format::count;
 use crate::report::format::{indent, new_table};
 use crate::terminal::sanitize;
 

@@ -1,9 +1,5 @@
 //! Formats figures for people.
 
-pub(crate) fn count(number: u64, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
-}
-
 /// Shows about three digits, because measurements do not repeat more exactly.
 pub(super) fn number(value: f64) -> String {
     let decimals = usize::from(value < 99.95) + usize::from(value < 9.995);

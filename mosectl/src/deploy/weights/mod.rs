@@ -17,6 +17,7 @@ use super::features;
 use super::requirements::below;
 use crate::connect::Cluster;
 use crate::failure::Result;
+use crate::report::format::count;
 use crate::terminal::{Progress, sanitize};
 
 /// The files of all paths of a pipeline, before they are read.
@@ -82,7 +83,12 @@ impl Found {
                 path if path.is_absolute() => below(source, path).to_string_lossy().into_owned(),
                 _ => model.path.clone(),
             };
-            let (name, size, mut progress) = (sanitize(&path), files.size(), Progress::new());
+            // The directory of a version, such as `1`, would look like a count in messages.
+            let name = match path.parse::<u64>() {
+                Ok(_) => format!("./{path}"),
+                Err(_) => sanitize(&path),
+            };
+            let (size, mut progress) = (files.size(), Progress::new());
             let at = || format!("model_files: {name}");
             let mut list = files
                 .list(|done| show(&mut progress, &format!("reading {name}"), done, size))
@@ -101,8 +107,8 @@ impl Found {
             }
             let id = id_of(&list.encode().with_context(at)?);
             progress.print_line(&format!(
-                "pinned {name} ({} files, {}) as {}",
-                list.files.len(),
+                "pinned {name} ({}, {}) as {}",
+                count(list.files.len() as u64, "file"),
                 format_size(size),
                 id.short()
             ));

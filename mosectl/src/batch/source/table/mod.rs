@@ -120,6 +120,17 @@ impl Table {
         })))
     }
 
+    /// Adds the row in a spreadsheet to a text that begins with a place such as `line 7`.
+    pub(in crate::batch) fn add_row_number(&self, text: &mut String) {
+        let place = text.split(':').next().unwrap_or_default();
+        if let Some(Ok(line)) = place.strip_prefix("line ").map(str::parse)
+            && let Ok(Some(Ok(row))) = self.rows_from(line).map(|mut rows| rows.next())
+            && row.line == line
+        {
+            text.replace_range(..place.len(), &row.position());
+        }
+    }
+
     pub(super) fn has_changed(&self) -> bool {
         self.stream.has_changed()
     }
