@@ -2,11 +2,11 @@
 
 use mosec_types::PipelineName;
 
-use crate::connect::{Connection, connect, fetch_pipeline_report, fetch_report};
+use crate::connect::{Cluster, Connection, connect, fetch_pipeline_report, fetch_report};
 use crate::failure::Result;
 use crate::options::Output;
 use crate::options::watch::{self, Watch};
-use crate::report::status::{health, table};
+use crate::report::status::{Report, health, table};
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
@@ -34,7 +34,7 @@ pub(crate) async fn run(args: Args) -> Result {
     let cluster = connect(&args.connection)?;
     let fetch = || async {
         match &args.pipeline {
-            Some(name) => fetch_pipeline_report(&cluster, name).await,
+            Some(name) => fetch_for_pipeline(&cluster, name).await,
             None => fetch_report(&cluster).await,
         }
     };
@@ -50,4 +50,24 @@ pub(crate) async fn run(args: Args) -> Result {
         "the cluster is not healthy",
         &problems,
     )
+}
+
+/// Also leaves out the stopping workers of other pipelines. Only the history tells the owner of a removed revision.
+async fn fetch_for_pipeline(cluster: &Cluster, name: &PipelineName) -> Result<Report> {
+    let mut report = fetch_pipeline_report(cluster, name).await?;
+    let workers = report.nodes.iter_mut().flat_map(|node| &mut node.leaving_workers);
+    let unnamed = Vec::from_iter(workers.filter(|worker| worker.pipeline.is_none()));
+    if !unnamed.is_empty() {
+        // The rest of the status is useful without it.
+        let history = cluster.client.history(name).await.unwrap_or_default();
+        for worker in unnamed {
+            let is_own = history.iter().any(|it| it.revision == worker.revision);
+            worker.pipeline = is_own.then(|| name.clone());
+        }
+    }
+    for node in &mut report.nodes {
+        node.leaving_workers
+            .retain(|worker| worker.pipeline.as_ref() == Some(name));
+    }
+    Ok(report)
 }

@@ -200,10 +200,6 @@ pub(crate) async fn fetch_report(cluster: &Cluster) -> Result<Report> {
 pub(crate) async fn fetch_pipeline_report(cluster: &Cluster, name: &PipelineName) -> Result<Report> {
     let mut report = fetch_report(cluster).await?;
     report.pipelines.retain(|revision| revision.name == name.as_str());
-    for node in &mut report.nodes {
-        node.leaving_workers
-            .retain(|worker| worker.pipeline.as_ref().is_none_or(|it| it == name));
-    }
     if report.pipelines.is_empty() {
         check_scope(cluster, name).await?;
         let error = anyhow::anyhow!("there is no pipeline {name}");

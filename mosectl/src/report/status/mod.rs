@@ -132,7 +132,7 @@ pub(crate) struct NodeReport {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LeavingWorker {
     pub(crate) pipeline: Option<PipelineName>,
-    revision: u64,
+    pub(crate) revision: u64,
     stage: Option<String>,
     replica: u32,
     pid: Option<u32>,

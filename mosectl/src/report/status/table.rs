@@ -67,6 +67,11 @@ fn append_stopping_workers(text: &mut String, report: &Report) {
     }
     let mut table = new_table(&["PIPELINE", "REVISION", "STAGE", "REPLICA", "NODE", "STATE", "PID"]);
     for node in &report.nodes {
+        let state = if node.health == "up" {
+            "draining"
+        } else {
+            "unknown"
+        };
         for worker in &node.leaving_workers {
             table.add_row([
                 worker.pipeline.as_ref().map_or_else(dash, ToString::to_string),
@@ -74,12 +79,7 @@ fn append_stopping_workers(text: &mut String, report: &Report) {
                 worker.stage.clone().unwrap_or_else(dash),
                 worker.replica.to_string(),
                 node.name.clone(),
-                if node.health == "up" {
-                    "draining"
-                } else {
-                    "unknown"
-                }
-                .to_owned(),
+                state.to_owned(),
                 worker.pid.map_or_else(dash, |pid| pid.to_string()),
             ]);
         }
