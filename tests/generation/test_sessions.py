@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import json
 import os
+import re
 import signal
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -165,6 +166,21 @@ def test_sessions_of_a_replaced_revision_do_not_count_for_rollouts(cluster: Clus
 
     wait_until(lambda: traffic()["requests"] >= 2, "the leader has the counts")
     assert traffic() == {"requests": 2, "errors": 0, "slow": 0}
+
+
+def test_errors_of_its_own_sessions_revert_an_update_and_deploy_names_the_logs(cluster: Cluster) -> None:
+    cluster.deploy(manifest("header", replicas=1))
+    old = Session(cluster.url, "header")
+    thresholds = {"max_error_rate": "10%", "min_requests": 5}
+    rollout = {"canary": {"weight": "50%"}, "min_healthy_time": "60s", "thresholds": thresholds}
+    file = cluster.directory / "update.yaml"
+    file.write_text(json.dumps(manifest("header", name="new", replicas=1, rollout=rollout), default=str))
+    update = cluster.start_mosectl("deploy", file)
+    new = wait_until(lambda: (it := Session(cluster.url, "header")).pid != old.pid and it, "the canary serves")
+    for _ in range(5):
+        fetch(f"{cluster.url}/header/x?broken={new.pid}", headers=new.headers)
+    [command] = re.findall("to see the errors, run `mosectl (.*)`", update.result(status=1))
+    assert str(new.pid) in cluster.mosectl(*command.split())
 
 
 def test_sessions_end_after_the_drain_timeout_and_with_their_node(cluster: Cluster) -> None:

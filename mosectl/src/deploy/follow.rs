@@ -189,6 +189,10 @@ pub(crate) async fn wait_for_ending(
             let failure = Failure::from(error);
             Err(if reason.contains("ModuleNotFoundError") {
                 failure.hint(MISSING_PACKAGE_HINT)
+            } else if reason.contains("max_error_rate") {
+                failure.hint(format!(
+                    "to see the errors, run `mosectl logs {pipeline} --revision {revision}`"
+                ))
             } else if let Some(setting) = seen.close_limit {
                 failure.hint(format!("if the start needs more time, raise `{setting}`"))
             } else {

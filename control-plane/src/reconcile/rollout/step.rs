@@ -170,7 +170,10 @@ impl Update<'_> {
             ThresholdResult::Exceeded(reason) => reason,
             ThresholdResult::WithinLimits | ThresholdResult::TooFewRequests => self.check_deadlines()?,
         };
-        Some(format!("as {}, {reason}", self.deployment().phase.name()))
+        Some(match self.deployment().phase.name() {
+            "canary" => format!("as canary, {reason}"),
+            phase => format!("while {phase}, {reason}"),
+        })
     }
 
     /// Compares the same period of both revisions, if it is known and both get requests.
