@@ -141,8 +141,10 @@ async fn receive(
                     link.recall_requests();
                     linked = None;
                 } else {
-                    let (outages, is_tcp_only) = (&registry.metrics().outages, link.sender.is_tcp_only());
-                    linked.get_or_insert_with(|| Linked::begin(outages, &link.node, is_tcp_only, outdated.is_cancelled()));
+                    linked.get_or_insert_with(|| {
+                        let (outages, is_tcp_only) = (&registry.metrics().outages, link.sender.is_tcp_only());
+                        Linked::begin(outages, &link.node, is_tcp_only, outdated.is_cancelled())
+                    });
                 }
                 continue;
             }
