@@ -83,7 +83,7 @@ pub(crate) fn of_limit(code: ErrorCode, route: &Route) -> Option<String> {
         ),
         ErrorCode::DeadlineExceeded => format!(
             "the limit is {timeout:?}, including the time in queues: raise --timeout of the script or `timeout` of \
-             the pipeline, or add replicas"
+             the pipeline if single requests need longer, and add replicas if a stage is overloaded"
         ),
         ErrorCode::ForwardTimeout => {
             let limits = Vec::from_iter(route.stages().map(|stage| format!("{:?}", stage.timeout)));

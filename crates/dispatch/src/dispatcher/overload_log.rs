@@ -37,7 +37,7 @@ pub(super) fn write(config: &StageConfig) {
     tracing::warn!(
         pipeline = %config.pipeline,
         stage = config.name,
-        hint = "add replicas (`num` in a script), or let each take more requests at once: `mosectl bench`, and \
+        hint = "add replicas (`replicas` or `num`), or let each take more requests at once: `mosectl bench`, and \
                 `mosectl status` on a cluster, name the stage and the setting",
         "{subject} is overloaded, and requests are lost"
     );

@@ -72,8 +72,8 @@ impl PipelineSpec {
             };
             Some(format!(
                 "route {:?} has the timeout {limit:?} of stage {:?} ({reason}), not the pipeline's {:?}: it applies \
-                 to the queue and again to `forward`; to limit the whole request, set `timeout` of the route or of \
-                 `append_route`, and for more time, that of the stage",
+                 to the queue and again to `forward`. If that suits you, change nothing. To limit the whole request, set \
+                 `timeout` of the route or of `append_route`, and for more time, that of the stage",
                 route.path, last.name, self.timeout
             ))
         })

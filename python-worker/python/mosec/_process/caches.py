@@ -70,7 +70,7 @@ def _writable_dir(name: str, value: str, home: Path, use_links: bool = True) -> 
             "%s=%s is read-only for this pipeline, and cannot be copied: %s", name, original, error
         )
         return value
-    internal_logger().info("%s is %s, because isolation makes %s read-only", name, copy, original)
+    internal_logger().info("%s is %s, because isolation makes %s read-only; the start continues", name, copy, original)
     return str(copy)
 
 
