@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 from kit import TIMEOUT, Cluster, Load, Response, Service, fetch, is_running, read_metric, wait_until
-from support import SERVICES, SESSION_APP
+from support import SERVICES, SESSION_APP, ready_replicas
 from websockets.sync.client import connect
 
 KINDS = {"header": "header:Mcp-Session-Id", "field": "field:task_id", "cookie": "cookie"}
@@ -151,11 +151,16 @@ def test_idle_sessions_outlast_scaling_down_a_canary_and_an_update(cluster: Clus
 
 
 def test_sessions_of_a_replaced_revision_do_not_count_for_rollouts(cluster: Cluster) -> None:
+    def lists_old_process(*pipeline: str) -> bool:
+        return bool(re.search(rf"draining +{pid}\b", cluster.mosectl("status", *pipeline)))
+
     cluster.deploy(manifest("header", replicas=1))
-    old = Session(cluster.url, "header")
+    old, [pid] = Session(cluster.url, "header"), ready_replicas(cluster)
     cluster.deploy(manifest("header", name="new", replicas=1))
     wait_until(lambda: len(cluster.json("describe", "app")["revisions"]) == 1, "the old revision is removed")
-    wait_until(lambda: str(old.pid) in cluster.mosectl("status", "app").split(), "the status lists the old process")
+    wait_until(lambda: lists_old_process("app"), "the status lists the old process")
+    cluster.deploy(manifest("field", replicas=1, pipeline="other"))
+    assert lists_old_process() and not lists_old_process("other")
     for _ in range(3):
         assert fetch(f"{cluster.url}/header/x?broken={old.pid}", headers=old.headers).status == 500
         old.check(cluster.url)
@@ -168,19 +173,19 @@ def test_sessions_of_a_replaced_revision_do_not_count_for_rollouts(cluster: Clus
     assert traffic() == {"requests": 2, "errors": 0, "slow": 0}
 
 
-def test_errors_of_its_own_sessions_revert_an_update_and_deploy_names_the_logs(cluster: Cluster) -> None:
-    cluster.deploy(manifest("header", replicas=1))
-    old = Session(cluster.url, "header")
-    thresholds = {"max_error_rate": "10%", "min_requests": 5}
-    rollout = {"canary": {"weight": "50%"}, "min_healthy_time": "60s", "thresholds": thresholds}
-    file = cluster.directory / "update.yaml"
-    file.write_text(json.dumps(manifest("header", name="new", replicas=1, rollout=rollout), default=str))
+def test_errors_of_its_own_sessions_revert_an_update(cluster: Cluster, tmp_path: Path) -> None:
+    cluster.deploy(manifest("header"))
+    # The second replica never becomes ready, so the update cannot finish first.
+    stage = {"engine": f'sh -c "mkdir {tmp_path}/first || sleep 600; echo new code; exec {SESSION_APP}"'}
+    rollout = {"max_parallel": 1, "min_healthy_time": 0, "thresholds": {"max_error_rate": "10%", "min_requests": 5}}
+    file = tmp_path / "update.yaml"
+    file.write_text(json.dumps(manifest("header", name="new", stage=stage, rollout=rollout), default=str))
     update = cluster.start_mosectl("deploy", file)
-    new = wait_until(lambda: (it := Session(cluster.url, "header")).pid != old.pid and it, "the canary serves")
+    new = update.wait_until(lambda: (it := Session(cluster.url, "header")).name == "new" and it, "the update serves")
     for _ in range(5):
         fetch(f"{cluster.url}/header/x?broken={new.pid}", headers=new.headers)
     [command] = re.findall("to see the errors, run `mosectl (.*)`", update.result(status=1))
-    assert str(new.pid) in cluster.mosectl(*command.split())
+    assert "new code" in cluster.mosectl(*command.split())
 
 
 def test_sessions_end_after_the_drain_timeout_and_with_their_node(cluster: Cluster) -> None:
