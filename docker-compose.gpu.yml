@@ -17,7 +17,7 @@ x-agent: &agent
 services:
   agent-1:
     <<: *agent
-    image: mosec.invalid/agent-1:${MOSEC_VERSION:-0.4.0}-gpu
+    image: mosec.invalid/agent-1:${MOSEC_VERSION:-0.5.0}-gpu
     deploy:
       resources:
         reservations:
@@ -25,7 +25,7 @@ services:
             - {<<: *gpu, device_ids: ["${MOSEC_AGENT_1_GPU:-0}"]}
   agent-2:
     <<: *agent
-    image: mosec.invalid/agent-2:${MOSEC_VERSION:-0.4.0}-gpu
+    image: mosec.invalid/agent-2:${MOSEC_VERSION:-0.5.0}-gpu
     deploy:
       resources:
         reservations:

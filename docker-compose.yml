@@ -113,7 +113,7 @@ services:
   # Creates the certificate authority, the secrets key and the files for each member's first start. Keeps those that exist.
   init:
     <<: *one-off
-    image: mosec.invalid/init:${MOSEC_VERSION:-0.4.0}
+    image: mosec.invalid/init:${MOSEC_VERSION:-0.5.0}
     build: {context: ., target: mosectl, args: *args}
     entrypoint: [sh, /usr/local/share/mosec/init.sh]
     environment: {MOSEC_CLUSTER: "${MOSEC_CLUSTER:-mosec}"}
@@ -129,7 +129,7 @@ services:
   tokens:
     <<: *one-off
     # Every `up` includes this service, so it builds the image for `mosectl`. A build by `run` would write into a backup.
-    image: &tools mosec.invalid/tools:${MOSEC_VERSION:-0.4.0}
+    image: &tools mosec.invalid/tools:${MOSEC_VERSION:-0.5.0}
     build: *agent-build
     entrypoint: [sh, /usr/local/share/mosec/tokens.sh]
     environment: &admin-env
@@ -146,39 +146,39 @@ services:
 
   control-1:
     <<: *control
-    image: mosec.invalid/control-1:${MOSEC_VERSION:-0.4.0}
+    image: mosec.invalid/control-1:${MOSEC_VERSION:-0.5.0}
     hostname: control-1
     ports: ["127.0.0.1:7401:7400"]
     volumes: ["control-1-etc:/etc/mosec", "control-1-data:/var/lib/mosec"]
   control-2:
     <<: *control
-    image: mosec.invalid/control-2:${MOSEC_VERSION:-0.4.0}
+    image: mosec.invalid/control-2:${MOSEC_VERSION:-0.5.0}
     hostname: control-2
     ports: ["127.0.0.1:7402:7400"]
     volumes: ["control-2-etc:/etc/mosec", "control-2-data:/var/lib/mosec"]
   control-3:
     <<: *control
-    image: mosec.invalid/control-3:${MOSEC_VERSION:-0.4.0}
+    image: mosec.invalid/control-3:${MOSEC_VERSION:-0.5.0}
     hostname: control-3
     ports: ["127.0.0.1:7403:7400"]
     volumes: ["control-3-etc:/etc/mosec", "control-3-data:/var/lib/mosec"]
 
   gateway-1:
     <<: *gateway
-    image: mosec.invalid/gateway-1:${MOSEC_VERSION:-0.4.0}
+    image: mosec.invalid/gateway-1:${MOSEC_VERSION:-0.5.0}
     hostname: gateway-1
     ports: ["8000:8000"]
     volumes: ["gateway-1-etc:/etc/mosec", "gateway-1-data:/var/lib/mosec", "gateway-token:/run/mosec:ro", "jobs:/var/lib/mosec-jobs"]
   gateway-2:
     <<: *gateway
-    image: mosec.invalid/gateway-2:${MOSEC_VERSION:-0.4.0}
+    image: mosec.invalid/gateway-2:${MOSEC_VERSION:-0.5.0}
     hostname: gateway-2
     ports: ["8001:8000"]
     volumes: ["gateway-2-etc:/etc/mosec", "gateway-2-data:/var/lib/mosec", "gateway-token:/run/mosec:ro", "jobs:/var/lib/mosec-jobs"]
 
   agent-1:
     <<: *agent
-    image: mosec.invalid/agent-1:${MOSEC_VERSION:-0.4.0}
+    image: mosec.invalid/agent-1:${MOSEC_VERSION:-0.5.0}
     hostname: agent-1
     environment:
       <<: *agent-env
@@ -186,7 +186,7 @@ services:
     volumes: ["agent-1-etc:/etc/mosec", "agent-1-data:/var/lib/mosec", "agent-token:/run/mosec:ro"]
   agent-2:
     <<: *agent
-    image: mosec.invalid/agent-2:${MOSEC_VERSION:-0.4.0}
+    image: mosec.invalid/agent-2:${MOSEC_VERSION:-0.5.0}
     hostname: agent-2
     environment:
       <<: *agent-env
@@ -210,7 +210,7 @@ services:
   # Creates the identity of the console, which therefore never sees that of the admin.
   console-login:
     <<: *one-off
-    image: mosec.invalid/console-login:${MOSEC_VERSION:-0.4.0}
+    image: mosec.invalid/console-login:${MOSEC_VERSION:-0.5.0}
     build: {context: ., target: mosectl, args: *args}
     entrypoint: [sh, /usr/local/share/mosec/console-login.sh]
     environment:
@@ -222,7 +222,7 @@ services:
 
   console:
     <<: *built
-    image: mosec.invalid/console:${MOSEC_VERSION:-0.4.0}
+    image: mosec.invalid/console:${MOSEC_VERSION:-0.5.0}
     build: {context: ., target: mosectl, args: *args}
     command:
       - console

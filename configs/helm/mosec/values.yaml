@@ -6,7 +6,7 @@ fullnameOverride: ""
 # All pods run this image: the target `agent` of the Dockerfile. It is not published, so build it first.
 image:
   repository: mosec/agent
-  # Defaults to the version of the chart. May end with a digest, as in 0.4.0@sha256:...
+  # Defaults to the version of the chart. May end with a digest, as in 0.5.0@sha256:...
   tag: ""
   # Defaults to IfNotPresent, and to Never for the repository above, because this project does not own that name in a registry.
   pullPolicy: ""
