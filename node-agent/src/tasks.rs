@@ -19,6 +19,7 @@ use crate::host::IdleMeter;
 use crate::host::usage::{Meter, SCHEDULE_STEP, Schedule};
 use crate::pool::credit_windows::Upstream;
 use crate::pool::queue::PoolTarget;
+use crate::pool::rooms::Rooms;
 use crate::reconcile;
 use crate::secrets::SecretStore;
 
@@ -84,12 +85,24 @@ impl Agent {
         }
     }
 
-    /// Reports the windows of the stages on this node to the dispatchers of this process.
-    async fn report_windows(self) {
-        let mut windows = self.windows.subscribe(Upstream::Local);
+    /// Reports the windows and the free places of the stages on this node to the dispatchers of this process.
+    pub(crate) async fn report_windows(self) {
+        let rooms = Arc::<Rooms>::default();
+        let mut windows = self.windows.subscribe(Upstream::Local, None, Some(rooms.clone()));
         let mut targets: HashMap<StageKey, (TargetId, Arc<dyn Target>)> = HashMap::new();
         loop {
-            for (key, window) in windows.next().await {
+            let changes = tokio::select! {
+                changes = windows.next() => changes,
+                reports = rooms.next() => {
+                    for (key, room) in reports {
+                        if let Some((id, _)) = targets.get(&key) {
+                            self.registry.set_room(key, *id, room);
+                        }
+                    }
+                    continue;
+                }
+            };
+            for (key, window) in changes {
                 if let (Some(window), Some(pool)) = (window, self.pool(key)) {
                     let new_target = || (TargetId::new(), Arc::new(PoolTarget(pool)) as Arc<dyn Target>);
                     let (id, target) = targets.entry(key).or_insert_with(new_target);

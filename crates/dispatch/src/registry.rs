@@ -8,7 +8,7 @@ use std::time::Duration;
 use mosec_types::load::QueueLoad;
 use mosec_types::recent::StageWork;
 use mosec_types::{ErrorCode, NodeId, StageKey};
-use mosec_wire::Window;
+use mosec_wire::{Room, Window};
 use parking_lot::RwLock;
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
@@ -188,6 +188,13 @@ impl Registry {
     pub(crate) fn report_idle(&self, stage: StageKey, id: TargetId) {
         if let Some(dispatcher) = self.dispatcher(stage) {
             dispatcher.report_idle(id);
+        }
+    }
+
+    /// Records the free places that a target has reported for a stage.
+    pub fn set_room(&self, stage: StageKey, id: TargetId, room: Room) {
+        if let Some(dispatcher) = self.dispatcher(stage) {
+            dispatcher.set_room(id, room);
         }
     }
 

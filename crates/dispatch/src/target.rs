@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_types::StageKey;
-use mosec_wire::Part;
+use mosec_wire::{Demand, Part};
 
 use crate::request::{FailureCause, Request};
 
@@ -13,6 +13,9 @@ pub trait Target: Send + Sync {
     /// Accepts a batch without blocking. From now on, the target has to respond to each request, or return it to the
     /// owner of the batch.
     fn send(&self, batch: DispatchedBatch);
+
+    /// Reports the requests that wait for a place, without blocking. Only called for a [shared](crate::places) window.
+    fn report_demand(&self, _stage: StageKey, _demand: Demand) {}
 
     /// Returns the name by which all gateways know the target. Empty for the workers of this process.
     fn name(&self) -> &str {
@@ -29,6 +32,8 @@ pub trait Target: Send + Sync {
 /// Requests that a queue sends to a target together.
 pub struct DispatchedBatch {
     pub stage: StageKey,
+    /// As in [`Demand::number`].
+    pub number: u64,
     pub requests: Vec<Request>,
     pub owner: Arc<dyn BatchOwner>,
     /// Time for which the batch waited for further requests while a replica was free. `None` if it is not known.
@@ -62,6 +67,11 @@ pub trait BatchOwner: Send + Sync {
     /// Identifies the link over which the batch has arrived. `None` if the queue is in this process.
     fn link(&self) -> Option<usize> {
         None
+    }
+
+    /// Returns the round trip of the link, plus the time in which the batch has arrived.
+    fn link_time(&self) -> Duration {
+        Duration::ZERO
     }
 
     /// Reports that a replica of the target has become idle. Only called if the target has several upstreams. A single one

@@ -91,6 +91,7 @@ pub(crate) fn samples() -> Vec<Frame> {
                 replicas: 0x4142_4344,
                 limit: 0x4546_4748,
                 offer: None,
+                is_shared: false,
             },
         },
         Frame::Drain,

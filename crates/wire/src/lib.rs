@@ -8,6 +8,7 @@ pub mod port;
 pub mod tls;
 
 pub use link::{
-    AffinityKey, Batch, Disposition, Item, ItemResponse, LinkError, LinkStats, Offer, Part, Payload, Window,
+    AffinityKey, Batch, Demand, Disposition, Item, ItemResponse, LinkError, LinkStats, Offer, Part, Payload,
+    Room, Window,
 };
 pub use mosec_shm_ring::system;

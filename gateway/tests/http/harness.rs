@@ -31,6 +31,7 @@ pub(crate) const ONE_REPLICA: Window = Window {
     replicas: 1,
     limit: 1,
     offer: None,
+    is_shared: false,
 };
 
 /// Awaits `future` for at most [`TIMEOUT`]. `what` names its result for the panic message.

@@ -19,6 +19,7 @@ const BUSY: Window = Window {
     replicas: 1,
     limit: 0,
     offer: None,
+    is_shared: false,
 };
 const TIMEOUT: Duration = Duration::from_secs(100);
 const HEAD_AFTER: Duration = Duration::from_secs(15);

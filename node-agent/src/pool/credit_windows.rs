@@ -1,11 +1,13 @@
-//! The window of each stage on this node, and the shares that upstreams get.
+//! The window of each stage on this node, and the upstreams that get it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mosec_dispatch::{Window, credit, parts};
+use mosec_dispatch::{Room, Window, credit, parts};
 use mosec_types::{PipelineSpec, RouteIndex, StageIndex, StageKey};
 use tokio::sync::watch;
+
+use super::rooms::Rooms;
 
 /// Kinds of processes that send batches to this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -50,6 +52,10 @@ struct State {
     stages: BTreeMap<StageKey, StageWindow>,
     /// Number of connected upstreams, by [`Upstream`].
     upstreams: [usize; 3],
+    /// The number of those among them that cannot share places, because they run a release up to 0.4.0.
+    older_upstreams: [usize; 3],
+    /// The unsent reports for all others, by link.
+    rooms: BTreeMap<Option<usize>, Arc<Rooms>>,
     /// Number of [`ExtraCredit`]s by stage and link.
     extra_credits: BTreeMap<(StageKey, Option<usize>), u32>,
 }
@@ -63,28 +69,15 @@ struct StageWindow {
     is_for_gateways: bool,
     /// Whether the stage is a later one of a route, or a callee.
     is_for_agents: bool,
-    /// Whether each credit is for a connection instead of a batch.
-    has_connections: bool,
-    has_jobs: bool,
     /// Whether the stage has workers with `affinity`.
     has_homes: bool,
-    /// Whether a route has this stage and another. Narrow windows would stall the stages that wait for each other.
-    is_in_chain: bool,
-    is_backed_up: bool,
     /// Number of calls of [`Windows::invite`].
     invitations: u64,
     /// As in [`Sharing::is_mixed`](mosec_dispatch::sharing::Sharing::is_mixed).
     is_mixed: bool,
 }
 
-impl StageWindow {
-    /// Replicas without prefetching have long batches.
-    fn may_narrow(&self) -> bool {
-        !self.is_in_chain && self.window.limit == self.window.replicas
-    }
-}
-
-/// The windows that one upstream gets. Dropping this removes the upstream from those that share the windows.
+/// The windows that one upstream gets. Dropping this removes the upstream from those that use the node.
 pub(crate) struct UpstreamWindows {
     windows: Windows,
     upstream: Upstream,
@@ -95,6 +88,8 @@ pub(crate) struct UpstreamWindows {
     /// The last known [`StageWindow::invitations`].
     invitations: BTreeMap<StageKey, u64>,
     gets_offers: bool,
+    /// `None` if the upstream cannot share places.
+    rooms: Option<Arc<Rooms>>,
 }
 
 /// Widens the window of one upstream by an idle replica, until it is dropped (ADR 67).
@@ -104,42 +99,40 @@ pub(crate) struct ExtraCredit {
 }
 
 impl Windows {
+    /// Sets the window of a stage. If it [is shared](Window::is_shared), upstreams get it as such while [`Self::is_shared`].
     pub(crate) fn set(&self, key: StageKey, spec: &PipelineSpec, window: Window, is_mixed: bool) {
         let mut stage = StageWindow {
-            is_in_chain: spec
-                .routes
-                .iter()
-                .any(|route| route.stages.len() > 1 && route.stages.contains(&key.stage)),
-            is_backed_up: false,
             invitations: 0,
             window,
             is_mixed,
             is_for_gateways: Upstream::Gateway.sends_to(spec, key.stage),
             is_for_agents: Upstream::Agent.sends_to(spec, key.stage),
-            has_connections: spec
-                .stage(key.stage)
-                .is_some_and(|stage| stage.max_concurrency.is_some()),
             has_homes: spec
                 .stage(key.stage)
                 .is_some_and(|stage| stage.affinity.is_some()),
-            has_jobs: spec.has_jobs() && spec.job_stages().contains(&key.stage),
         };
         self.0.send_if_modified(|state| {
             if let Some(old) = state.stages.get(&key) {
-                (stage.is_backed_up, stage.invitations) = (old.is_backed_up, old.invitations);
+                stage.invitations = old.invitations;
             }
             state.stages.insert(key, stage) != Some(stage)
         });
     }
 
-    /// Sets the result of [`credit::is_backed_up`].
-    pub(crate) fn set_backed_up(&self, key: StageKey, is_backed_up: bool) {
-        self.0.send_if_modified(|state| {
-            state.stages.get_mut(&key).is_some_and(|stage| {
-                stage.is_backed_up = is_backed_up;
-                stage.may_narrow()
-            })
-        });
+    /// Returns whether upstreams need free places for their batches.
+    pub(crate) fn is_shared(&self, key: StageKey) -> bool {
+        let state = self.0.borrow();
+        state
+            .stages
+            .get(&key)
+            .is_some_and(|stage| state.is_shared(*stage))
+    }
+
+    /// Reports free places to an upstream, unless its link has ended.
+    pub(crate) fn send_room(&self, link: Option<usize>, key: StageKey, room: Room) {
+        if let Some(rooms) = self.0.borrow().rooms.get(&link) {
+            rooms.put(key, room);
+        }
     }
 
     /// Sends a [`credit::INVITATION`] to the upstreams that may prefer another node.
@@ -170,20 +163,30 @@ impl Windows {
         self.0.borrow().extra_credits.contains_key(&(stage, link))
     }
 
-    /// Adds an upstream.
-    pub(crate) fn subscribe(&self, upstream: Upstream) -> UpstreamWindows {
-        self.0
-            .send_modify(|state| state.upstreams[upstream as usize] += 1);
+    /// Adds an upstream. `link`: as in [`BatchOwner::link`](mosec_dispatch::BatchOwner::link). `rooms`: gets the reports of
+    /// free places, if the upstream can decode them.
+    pub(crate) fn subscribe(
+        &self,
+        upstream: Upstream,
+        link: Option<usize>,
+        rooms: Option<Arc<Rooms>>,
+    ) -> UpstreamWindows {
+        self.0.send_modify(|state| {
+            state.upstreams[upstream as usize] += 1;
+            state.older_upstreams[upstream as usize] += usize::from(rooms.is_none());
+            state.rooms.extend(rooms.clone().map(|rooms| (link, rooms)));
+        });
         let mut changes = self.0.subscribe();
         changes.mark_changed();
         UpstreamWindows {
             windows: self.clone(),
             upstream,
-            link: None,
+            link,
             changes,
             reported: BTreeMap::new(),
             invitations: BTreeMap::new(),
             gets_offers: true,
+            rooms,
         }
     }
 
@@ -207,8 +210,8 @@ impl State {
         parts::is_offered_to(self.upstream_count(stage) - usize::from(stage.is_for_agents && is_only_stage))
     }
 
-    /// Returns the share of a window that one upstream of this kind gets.
-    fn share(&self, stage: StageWindow, upstream: Upstream) -> Window {
+    /// Returns the window that one upstream of this kind gets. Each may use the whole node.
+    fn window_for(&self, stage: StageWindow, upstream: Upstream) -> Window {
         let is_allowed = match upstream {
             Upstream::Gateway => stage.is_for_gateways,
             Upstream::Agent => stage.is_for_agents,
@@ -217,38 +220,35 @@ impl State {
         if !is_allowed {
             return Window::default();
         }
-        let upstreams = self.upstream_count(stage);
-        if stage.has_homes {
-            credit::share_with_affinity(stage.window, upstreams)
-        } else if stage.has_connections {
-            credit::share_of_connections(stage.window, upstreams)
-        } else if stage.has_jobs {
-            // An agent would use further credits to pile up jobs at its own node.
-            let is_first = stage.is_for_gateways && upstream != Upstream::Agent;
-            credit::share_with_jobs(stage.window, upstreams, stage.is_mixed && is_first)
-        } else if stage.is_backed_up && stage.may_narrow() {
-            credit::share_if_backed_up(stage.window, upstreams)
+        let window = Window {
+            is_shared: self.is_shared(stage),
+            ..stage.window
+        };
+        // An agent would use further credits to pile up jobs at its own node.
+        if stage.is_mixed && stage.is_for_gateways && upstream != Upstream::Agent && !stage.has_homes {
+            credit::for_overtaking_jobs(window)
         } else {
-            credit::share(stage.window, upstreams)
+            window
         }
+    }
+
+    /// A single upstream knows the free places from its credits. An older one would take those that others wait for.
+    fn is_shared(&self, stage: StageWindow) -> bool {
+        let [gateways, agents, _] = self.older_upstreams;
+        let has_older = (stage.is_for_gateways && gateways > 0) || (stage.is_for_agents && agents > 0);
+        stage.window.is_shared && self.upstream_count(stage) > 1 && !has_older
     }
 
     /// Returns the number of processes that may send batches to a stage.
     fn upstream_count(&self, stage: StageWindow) -> usize {
         let [gateways, agents, _] = self.upstreams;
-        // The dispatchers of this process count as one agent. In an embedded server, only they send to first stages.
-        // The result can then be zero, which `credit::share` treats as one.
+        // The dispatchers of this process count as one agent. In an embedded server, only they send to first stages,
+        // and the result is zero.
         usize::from(stage.is_for_gateways) * gateways + usize::from(stage.is_for_agents) * (1 + agents)
     }
 }
 
 impl UpstreamWindows {
-    /// Sets the link whose extra credits the windows include.
-    pub(crate) fn of_link(mut self, link: usize) -> Self {
-        self.link = Some(link);
-        self
-    }
-
     /// Leaves out the offers, because the upstream cannot decode them.
     pub(crate) fn hide_offers(&mut self) {
         self.gets_offers = false;
@@ -264,26 +264,26 @@ impl UpstreamWindows {
         // This never fails, because `windows` contains the sender.
         let _ = self.changes.changed().await;
         let state = self.changes.borrow_and_update();
-        let shares = state.stages.iter();
-        let shares = shares.map(|(&key, &stage)| {
-            let share = state.share(stage, self.upstream);
-            let offer = share
+        let windows = state.stages.iter();
+        let windows = windows.map(|(&key, &stage)| {
+            let window = state.window_for(stage, self.upstream);
+            let offer = window
                 .offer
                 .filter(|_| self.gets_offers && state.offers_parts(key, stage));
-            (key, Window { offer, ..share })
+            (key, Window { offer, ..window })
         });
-        let mut shares: BTreeMap<_, _> = shares.collect();
+        let mut windows: BTreeMap<_, _> = windows.collect();
         for ((key, _), count) in state.extra_credits.iter().filter(|(key, _)| key.1 == self.link) {
             // A closed window stays closed.
-            if let Some(share) = shares
+            if let Some(window) = windows
                 .get_mut(key)
-                .filter(|share| share.replicas > 0 && share.limit > 0)
+                .filter(|window| window.replicas > 0 && window.limit > 0)
             {
                 // With affinity, another number of replicas would move keys.
                 if state.stages.get(key).is_some_and(|stage| !stage.has_homes) {
-                    share.replicas += count;
+                    window.replicas += count;
                 }
-                share.limit += count;
+                window.limit += count;
             }
         }
         let mut invitations = Vec::new();
@@ -291,7 +291,7 @@ impl UpstreamWindows {
         for (&key, stage) in state.stages.iter().filter(|(_, stage)| stage.invitations > 0) {
             let is_new = self.invitations.insert(key, stage.invitations) != Some(stage.invitations);
             let prefers_one_node = match self.upstream {
-                Upstream::Gateway => shares[&key].offer.is_some(),
+                Upstream::Gateway => windows[&key].offer.is_some(),
                 Upstream::Agent => stage.is_for_agents,
                 Upstream::Local => false,
             };
@@ -301,7 +301,7 @@ impl UpstreamWindows {
             }
         }
         drop(state);
-        let old = std::mem::replace(&mut self.reported, shares);
+        let old = std::mem::replace(&mut self.reported, windows);
         let removed = old.keys().filter(|key| !self.reported.contains_key(key));
         let changed = self.reported.iter();
         let changed = changed.filter(|(key, window)| old.get(key) != Some(window));
@@ -326,7 +326,13 @@ impl Drop for ExtraCredit {
 impl Drop for UpstreamWindows {
     fn drop(&mut self) {
         let upstream = self.upstream as usize;
-        self.windows.0.send_modify(|state| state.upstreams[upstream] -= 1);
+        self.windows.0.send_modify(|state| {
+            state.upstreams[upstream] -= 1;
+            match self.rooms {
+                Some(_) => drop(state.rooms.remove(&self.link)),
+                None => state.older_upstreams[upstream] -= 1,
+            }
+        });
     }
 }
 
@@ -335,7 +341,7 @@ mod tests {
     use futures_util::FutureExt as _;
 
     use super::*;
-    use crate::tests::{key, spec_with_routes, topology};
+    use crate::tests::{key, spec_with_routes};
 
     /// Sets the window of a stage. `positions`: its position in each route.
     fn set(windows: &Windows, stage: u16, positions: &[usize], limit: u32) {
@@ -350,6 +356,7 @@ mod tests {
             replicas: limit / 2,
             limit,
             offer: None,
+            is_shared: false,
         }
     }
 
@@ -362,106 +369,62 @@ mod tests {
     }
 
     #[test]
-    fn gateways_lose_their_additional_credit_while_long_batches_wait_at_the_node() {
-        let (windows, spec) = (Windows::default(), spec_with_routes(&[vec![0]]));
-        let window = |limit| Window {
-            replicas: limit,
-            limit,
-            offer: None,
-        };
-        let [mut gateway, _other] = [Upstream::Gateway; 2].map(|upstream| windows.subscribe(upstream));
-        let (mut is_backed_up, mut limit) = (false, None);
-        for (batches, is_idle, expected) in [
-            (2, false, 2),
-            (3, false, 1),
-            (1, true, 1),
-            (0, false, 1),
-            (0, true, 2),
-        ] {
-            is_backed_up = credit::is_backed_up(is_backed_up, batches, 1, || is_idle);
-            windows.set_backed_up(key(1, 0), is_backed_up);
-            windows.set(key(1, 0), &spec, window(1), false);
-            limit = changes(&mut gateway).pop().or(limit);
-            assert_eq!(limit, Some((0, Some(window(expected)))), "{batches} {is_idle}");
-        }
-    }
-
-    #[test]
     fn a_stage_without_an_offer_invites_only_other_agents() {
         let windows = Windows::default();
         set(&windows, 0, &[0, 1], 12);
         let mut upstreams =
-            [Upstream::Agent, Upstream::Gateway, Upstream::Local].map(|it| windows.subscribe(it));
+            [Upstream::Agent, Upstream::Gateway, Upstream::Local].map(|it| windows.subscribe(it, None, None));
         let [first, ..] = upstreams.each_mut().map(changes);
         windows.invite(key(1, 0));
         set(&windows, 0, &[0, 1], 12);
         let expected = [vec![(0, Some(credit::INVITATION)), first[0]], vec![], vec![]];
         assert_eq!(upstreams.each_mut().map(changes), expected);
         set(&windows, 0, &[0, 1], 24);
-        assert_eq!(changes(&mut upstreams[0]), [(0, Some(window(8)))]);
+        assert_eq!(changes(&mut upstreams[0]), [(0, Some(window(24)))]);
     }
 
     #[test]
-    fn one_of_several_gateways_may_use_all_connections() {
-        let mut spec = Arc::unwrap_or_clone(topology(1, 1).deployments.remove(0).spec);
-        spec.stages[0].max_concurrency = Some(8);
-        let windows = Windows::default();
-        let window = |replicas| Window {
-            replicas,
-            limit: 8,
-            offer: None,
-        };
-        windows.set(key(1, 0), &spec, window(8), false);
-        let [mut gateway, _other] = [Upstream::Gateway; 2].map(|upstream| windows.subscribe(upstream));
-        assert_eq!(changes(&mut gateway), [(0, Some(window(4)))]);
-    }
-
-    #[test]
-    fn gateways_and_agents_share_a_stage_that_is_first_and_later() {
-        let windows = Windows::default();
-        set(&windows, 0, &[0, 1], 6);
-        let upstreams = [Upstream::Gateway, Upstream::Agent, Upstream::Local];
-        for upstream in &mut upstreams.map(|upstream| windows.subscribe(upstream)) {
-            assert_eq!(
-                changes(upstream),
-                [(0, Some(window(2)))],
-                "{:?}",
-                upstream.upstream
-            );
-        }
-    }
-
-    #[test]
-    fn gateways_share_first_stages_and_agents_the_later_ones() {
+    fn each_upstream_gets_the_whole_window_of_the_stages_that_it_may_send_to() {
         let windows = Windows::default();
         set(&windows, 0, &[0], 4);
         set(&windows, 1, &[1], 4);
-        let mut gateway = windows.subscribe(Upstream::Gateway);
-        let _other = windows.subscribe(Upstream::Gateway);
-        let mut agent = windows.subscribe(Upstream::Agent);
-        let mut local = windows.subscribe(Upstream::Local);
-        let none = Some(Window::default());
-        let half = Some(window(2));
-        assert_eq!(changes(&mut gateway), [(0, half), (1, none)]);
-        assert_eq!(changes(&mut agent), [(0, none), (1, half)]);
-        assert_eq!(changes(&mut local), [(0, half), (1, half)]);
+        set(&windows, 2, &[0, 1], 4);
+        let kinds = [
+            Upstream::Gateway,
+            Upstream::Gateway,
+            Upstream::Agent,
+            Upstream::Local,
+        ];
+        let [mut gateway, _other, mut agent, mut local] = kinds.map(|it| windows.subscribe(it, None, None));
+        let (none, whole) = (Some(Window::default()), Some(window(4)));
+        assert_eq!(changes(&mut gateway), [(0, whole), (1, none), (2, whole)]);
+        assert_eq!(changes(&mut agent), [(0, none), (1, whole), (2, whole)]);
+        assert_eq!(changes(&mut local), [(0, whole), (1, whole), (2, whole)]);
     }
 
     #[test]
-    fn disconnected_upstreams_have_no_share() {
+    fn a_window_is_shared_while_it_has_several_upstreams_and_no_older_one() {
         let windows = Windows::default();
-        set(&windows, 0, &[0], 4);
-        let first = windows.subscribe(Upstream::Gateway);
-        let mut second = windows.subscribe(Upstream::Gateway);
-        assert_eq!(changes(&mut second), [(0, Some(window(2)))]);
-        drop(first);
-        assert_eq!(changes(&mut second), [(0, Some(window(4)))]);
+        let shared = Window {
+            is_shared: true,
+            ..window(4)
+        };
+        windows.set(key(1, 0), &spec_with_routes(&[vec![0]]), shared, false);
+        let mut first = windows.subscribe(Upstream::Gateway, Some(1), Some(Arc::default()));
+        let _of_other_stages = windows.subscribe(Upstream::Agent, Some(2), None);
+        assert_eq!(changes(&mut first), [(0, Some(window(4)))]);
+        let _second = windows.subscribe(Upstream::Gateway, Some(3), Some(Arc::default()));
+        assert_eq!(changes(&mut first), [(0, Some(shared))]);
+        let older = windows.subscribe(Upstream::Gateway, Some(4), None);
+        assert_eq!(changes(&mut first), [(0, Some(window(4)))]);
+        drop(older);
+        assert_eq!(changes(&mut first), [(0, Some(shared))]);
     }
 
     #[test]
     fn only_changes_are_reported() {
         let windows = Windows::default();
-        let mut upstream = windows.subscribe(Upstream::Gateway);
+        let mut upstream = windows.subscribe(Upstream::Gateway, None, None);
         assert_eq!(changes(&mut upstream), []);
         set(&windows, 0, &[0], 2);
         set(&windows, 1, &[0], 2);

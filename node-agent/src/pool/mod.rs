@@ -2,7 +2,7 @@
 //!
 //! A request goes through the [`queue`] to a [`worker`], and [`deliver`] passes its result on. [`retries`] and [`suspects`]
 //! handle the failures of workers. Supervisors change the set of workers through [`replicas`].
-//! [`health`] keeps requests from those that fail or are slow.
+//! [`health`] keeps requests from those that fail or are slow, and [`places`] shares the free ones among upstreams.
 
 mod backpressure;
 mod callers;
@@ -12,16 +12,18 @@ mod health;
 mod homes;
 mod load;
 mod parts;
+mod places;
 pub(crate) mod queue;
 pub(crate) mod replicas;
 pub(crate) mod retries;
+pub(crate) mod rooms;
 mod sessions;
 mod sharing;
 mod suspects;
 pub(crate) mod worker;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use mosec_dispatch::batch::Limits;
@@ -60,6 +62,7 @@ pub(crate) struct Pool {
     patience: Option<Duration>,
     retry_policy: RetryPolicy,
     windows: Windows,
+    places: places::SharedPlaces,
     pub(crate) callers: callers::Callers,
     /// `None` if the workers get single requests.
     parts: Option<parts::Parts>,
@@ -74,6 +77,7 @@ pub(crate) struct Pool {
     recent: Mutex<StageMeter>,
     health: health::Health,
     state: Mutex<State>,
+    this: Weak<Pool>,
 }
 
 #[derive(Default)]
@@ -88,8 +92,6 @@ struct State {
     /// `queue`.
     suspects: VecDeque<QueuedRequest>,
     running_suspects: usize,
-    /// The last result of [`credit::is_backed_up`].
-    is_backed_up: bool,
     /// Whether the workers split requests into items.
     has_lists: bool,
     collecting: parts::Collecting,
@@ -127,7 +129,7 @@ impl Pool {
         let timeout = routes
             .map(|(index, _)| spec.declared_timeout(RouteIndex(index)))
             .min();
-        Some(Arc::new(Self {
+        Some(Arc::new_cyclic(|this| Self {
             stage: key,
             spec: spec.clone(),
             arena: OnceLock::new(),
@@ -137,6 +139,7 @@ impl Pool {
             limits: Limits::of(stage),
             patience: stage.affinity.as_ref().and(timeout).map(|it| it / 2),
             windows: windows.clone(),
+            places: places::SharedPlaces::new(stage.max_batch_size as usize),
             callers: Default::default(),
             parts,
             sharing: is_shared.then(Mutex::default),
@@ -146,6 +149,7 @@ impl Pool {
             recent: Mutex::default(),
             health: health::Health::new(stage.affinity.is_some()),
             state: Mutex::default(),
+            this: this.clone(),
         }))
     }
 
@@ -214,10 +218,17 @@ impl Pool {
         let replicas: u32 = state.open_workers().map(replicas).sum();
         // Upstreams send requests to other nodes or keep them, but do not reject them.
         let opens_soon = state.is_replacing || ready > 0;
+        let depth = self.depth();
+        // The batches that only hide a transfer wait in the queue, from which any worker can take them.
+        let limit = |worker: &Arc<Worker>| match worker.depth() {
+            in_ring @ 1.. if !worker.has_connections() => in_ring.max(depth),
+            places => places,
+        };
         let mut window = Window {
+            is_shared: self.offer_places(replicas),
             offer: self.next_offer(state),
             replicas: replicas.max(opens_soon.into()),
-            limit: state.open_workers().map(|worker| worker.depth()).sum(),
+            limit: state.open_workers().map(limit).sum(),
         };
         if self.patience.is_some() {
             let workers = state.open_workers().filter(|it| it.depth() > 0).count();
@@ -230,12 +241,12 @@ impl Pool {
         self.metrics.ready.set(ready.into());
         self.metrics.credits.set(window.limit.into());
         let is_starting = window.replicas == 0 && !state.starting.is_empty();
-        // Unlike a window with replicas, this one gives no upstream an additional credit.
         let window = if is_starting || state.is_closed() {
             credit::STARTING
         } else {
             window
         };
         self.windows.set(self.stage, &self.spec, window, self.is_mixed());
+        self.share_places(state);
     }
 }

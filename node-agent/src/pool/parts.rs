@@ -44,7 +44,7 @@ impl Pool {
     pub(super) fn next_offer(&self, state: &State) -> Option<Offer> {
         let parts = self.parts.as_ref()?;
         let has_other_nodes = parts.has_other_nodes.load(Ordering::Relaxed);
-        let offer = if has_other_nodes {
+        let offer = if has_other_nodes && !self.shares_places() {
             state.offer()
         } else {
             Offer::Open
@@ -121,7 +121,7 @@ impl Pool {
         let Some(parts) = self
             .parts
             .as_ref()
-            .filter(|parts| parts.has_other_nodes.load(Ordering::Relaxed))
+            .filter(|parts| parts.has_other_nodes.load(Ordering::Relaxed) && !self.shares_places())
         else {
             return;
         };

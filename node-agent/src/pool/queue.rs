@@ -11,9 +11,9 @@ use mosec_dispatch::affinity::{self, Candidate};
 use mosec_dispatch::batch::Limits;
 use mosec_dispatch::queue::{EXPIRY_CHECK_INTERVAL, Place};
 use mosec_dispatch::retry::FailureCause;
-use mosec_dispatch::{AffinityKey, DispatchedBatch, Target, credit, cutoff};
+use mosec_dispatch::{AffinityKey, Demand, DispatchedBatch, Target, cutoff};
 use mosec_shm_ring::{SubmitError, now_micros};
-use mosec_types::ErrorCode;
+use mosec_types::{ErrorCode, StageKey};
 use tokio::time::Instant;
 
 use super::retries::return_to_owners;
@@ -22,8 +22,8 @@ use super::worker::batch::{BatchPlace, QueuedRequest};
 use super::{Pool, State};
 use crate::outliers::Access;
 
-/// Maximum length of the queue, in full batches. If a stage has many upstreams, each has two credits, so this is enough
-/// for full batches from 512 upstreams. Usually the queue is much shorter.
+/// Maximum length of the queue, in full batches. Unless places are shared, each upstream may send a whole window. Usually the
+/// queue is much shorter.
 pub(crate) const MAX_QUEUED_BATCHES: usize = 1024;
 
 /// The workers of a stage as a target of dispatchers and links.
@@ -32,6 +32,10 @@ pub(crate) struct PoolTarget(pub(crate) Arc<Pool>);
 impl Target for PoolTarget {
     fn send(&self, batch: DispatchedBatch) {
         self.0.enqueue(batch);
+    }
+
+    fn report_demand(&self, _: StageKey, demand: Demand) {
+        self.0.record_demand(None, demand);
     }
 
     fn is_local(&self) -> bool {
@@ -43,56 +47,60 @@ impl Target for PoolTarget {
 impl Pool {
     /// Queues the requests of an upstream. If a worker has capacity, they are sent to it immediately and as one batch,
     /// unless they are a part.
-    fn enqueue(self: &Arc<Self>, batch: DispatchedBatch) {
+    fn enqueue(self: &Arc<Self>, mut batch: DispatchedBatch) {
+        let mut state = self.state.lock();
+        let unplaced = self.remove_unplaced(&mut batch, &mut state);
         let DispatchedBatch {
-            requests,
+            mut requests,
             owner,
             collected,
             part,
             ..
         } = batch;
-        let next = {
-            let mut state = self.state.lock();
-            let queued_at = Instant::now();
-            state.last_arrival = Some(queued_at);
-            let max_queued = self.limits.max_requests.saturating_mul(MAX_QUEUED_BATCHES);
-            let is_full = state.queue.len() + requests.len() > max_queued;
-            if let Some(session) = requests.first().and_then(|request| request.session()) {
-                let is_lost = state.worker_of_session(session).is_none();
-                if is_lost || is_full {
-                    drop(state);
-                    let code = if is_lost {
-                        ErrorCode::SessionLost
-                    } else {
-                        ErrorCode::QueueFull
-                    };
-                    return requests.into_iter().for_each(|request| request.fail(code));
-                }
-            } else if state.ready.is_empty() || state.is_closed() || is_full {
+        let queued_at = Instant::now();
+        state.last_arrival = Some(queued_at);
+        let max_queued = self.limits.max_requests.saturating_mul(MAX_QUEUED_BATCHES);
+        let is_full = state.queue.len() + requests.len() > max_queued;
+        if let Some(session) = requests.first().and_then(|request| request.session()) {
+            let is_lost = state.worker_of_session(session).is_none();
+            if is_lost || is_full {
                 drop(state);
-                return owner.return_requests(requests, FailureCause::Rejected);
+                let code = if is_lost {
+                    ErrorCode::SessionLost
+                } else {
+                    ErrorCode::QueueFull
+                };
+                return requests.into_iter().for_each(|request| request.fail(code));
             }
-            self.metrics.queue_requests.add(requests.len() as i64);
-            // If a worker failed while it had a request, upstreams send the request again in a batch of its own.
-            let runs_alone = part.is_none() && matches!(&requests[..], [request] if request.losses > 0);
-            let part = part.and_then(|part| self.accept_part(part, &mut state));
-            let requests = requests.into_iter().map(|request| QueuedRequest {
-                runs_alone: runs_alone || request.origin.is_repeat,
-                request,
-                owner: owner.clone(),
-                ran_out_of_memory: false,
-                queued_at,
-                collected,
-                part,
-            });
-            match self.patience {
-                Some(_) => state.push_by_affinity(requests, self.limits.max_requests, queued_at),
-                None => requests.for_each(|queued| state.queue.push(queued, queued_at)),
-            }
-            state.queue.take_turns_beyond(self.limits.max_requests);
-            self.next_batch(&mut state)
-        };
+        } else if state.ready.is_empty() || state.is_closed() || is_full {
+            drop(state);
+            requests.extend(unplaced);
+            return owner.return_requests(requests, FailureCause::Rejected);
+        }
+        self.metrics.queue_requests.add(requests.len() as i64);
+        // If a worker failed while it had a request, upstreams send the request again in a batch of its own.
+        let runs_alone = part.is_none() && matches!(&requests[..], [request] if request.losses > 0);
+        let part = part.and_then(|part| self.accept_part(part, &mut state));
+        let requests = requests.into_iter().map(|request| QueuedRequest {
+            runs_alone: runs_alone || request.origin.is_repeat,
+            request,
+            owner: owner.clone(),
+            ran_out_of_memory: false,
+            queued_at,
+            collected,
+            part,
+        });
+        match self.patience {
+            Some(_) => state.push_by_affinity(requests, self.limits.max_requests, queued_at),
+            None => requests.for_each(|queued| state.queue.push(queued, queued_at)),
+        }
+        state.queue.take_turns_beyond(self.limits.max_requests);
+        let next = self.next_batch(&mut state);
+        drop(state);
         self.send_batches(next);
+        if !unplaced.is_empty() {
+            owner.return_requests(unplaced, FailureCause::NoPlace);
+        }
     }
 
     /// Sends waiting requests to workers that have capacity.
@@ -127,6 +135,9 @@ impl Pool {
             next = self.next_batch(&mut self.state.lock());
         }
         self.follow_workers();
+        if self.shares_places() {
+            self.share_places(&self.state.lock());
+        }
     }
 
     /// Removes the next batch from the queue, and reserves a place for it. `None` if no worker has capacity or no request
@@ -173,7 +184,6 @@ impl Pool {
 
     /// Returns the first request of the next batch, its worker and its limits.
     fn plan_batch(self: &Arc<Self>, state: &mut State) -> Option<(Place, Arc<Worker>, Limits)> {
-        self.follow_backlog(state);
         if state.queue.is_empty() {
             return None;
         }
@@ -205,7 +215,8 @@ impl Pool {
         let (first, queued) = state.queue.next(self.limits.max_requests, can_run)?;
         let (pinned, affinity) = (state.pinned_worker(queued).cloned(), queued.request.affinity);
         let is_repeat = queued.request.origin.is_repeat && pinned.is_none();
-        if queued.part.is_some() && self.holds_parts(state) {
+        let (is_part, runs_alone) = (queued.part.is_some(), queued.runs_alone);
+        if (is_part && self.holds_parts(state)) || (!runs_alone && self.awaits_rest(state)) {
             return None;
         }
         let worker = match (pinned, affinity) {
@@ -246,18 +257,6 @@ impl Pool {
             });
         }
         count > 0
-    }
-
-    /// Narrows the windows while this queue is long, so that requests wait at their upstreams.
-    fn follow_backlog(&self, state: &mut State) {
-        let (waiting, batch) = (state.queue.len(), self.limits.max_requests);
-        let is_backed_up =
-            credit::is_backed_up(state.is_backed_up, waiting / batch, state.ready.len(), || {
-                state.has_idle_worker()
-            });
-        if std::mem::replace(&mut state.is_backed_up, is_backed_up) != is_backed_up {
-            self.windows.set_backed_up(self.stage, is_backed_up);
-        }
     }
 
     /// Sends requests to a worker, except for expired ones. If this fails, they return to their owners. Returns false

@@ -56,6 +56,7 @@ impl Bench {
                 replicas: 1,
                 limit: 1,
                 offer: None,
+                is_shared: false,
             },
         );
         let config = crate::Config::new(mosec_types::NodeId::new("node").unwrap());
@@ -273,7 +274,13 @@ async fn only_agents_send_calls_and_only_to_their_callee() {
         assert!(worker.next_batch().is_none());
     }
     for (upstream, has_credits) in [(Upstream::Gateway, false), (Upstream::Agent, true)] {
-        let windows = bench.node.agent.windows.subscribe(upstream).next().await;
+        let windows = bench
+            .node
+            .agent
+            .windows
+            .subscribe(upstream, None, None)
+            .next()
+            .await;
         assert_eq!(windows[0].1.unwrap().limit > 0, has_credits);
     }
     let mut link = TestLink::new(&bench.node, Upstream::Agent);

@@ -38,13 +38,19 @@ async fn after_memory_has_run_out_each_suspect_has_a_worker_for_itself() {
     related.affinity = Some(AffinityKey(NonZeroU32::MIN));
     upstream.send_requests(&pool, vec![related]);
     assert_eq!(second.worker.used_places(), 1);
-    let windows = node.agent.windows.subscribe(Upstream::Local).next().await;
+    let windows = node
+        .agent
+        .windows
+        .subscribe(Upstream::Local, None, None)
+        .next()
+        .await;
     assert_eq!(
         windows[0].1,
         Some(Window {
             replicas: 1,
             limit: 0,
-            offer: None
+            offer: None,
+            is_shared: false
         })
     );
     second.end(WorkerEnd::OutOfMemory);

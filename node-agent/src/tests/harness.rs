@@ -406,6 +406,7 @@ impl TestUpstream {
     pub(super) fn send_requests(self: &Arc<Self>, pool: &Arc<Pool>, requests: Vec<Request>) {
         let batch = DispatchedBatch {
             stage: pool.stage,
+            number: 0,
             requests,
             owner: self.new_owner(),
             collected: None,

@@ -33,6 +33,7 @@ fn add_target(node: &TestNode, stage: u16, target: Arc<dyn Target>, replicas: u3
             replicas,
             limit,
             offer: None,
+            is_shared: false,
         },
     );
     node.registry.set_window(stage, TargetId::new(), &target, window);

@@ -11,6 +11,7 @@ mod parts;
 mod pool;
 mod server;
 mod sharing;
+mod simulation;
 mod stream;
 mod turns;
 mod upstream;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mosec_dispatch::{Connect, DispatchMetrics, Dispatcher, Links, Outcome, Registry, StageConfig};
+use mosec_types::ErrorCode;
 use mosec_types::spec::Batching;
 use mosec_types::topology::Node;
 use mosec_wire::LinkError;
@@ -131,11 +132,15 @@ async fn a_large_burst_spreads_over_the_nodes() {
 #[tokio::test(start_paused = true)]
 async fn adaptive_batches_start_at_once_and_fill_while_the_worker_is_busy() {
     let mut cluster = Cluster::new(Upstream::Gateway, 3, 1, Batching::Adaptive).await;
-    for size in [1, BATCH_SIZE] {
-        (0..size).for_each(|client| cluster.submit(client));
-        pass(1).await;
-        assert_eq!(cluster.started(), [size]);
-    }
+    cluster.submit(0);
+    pass(1).await;
+    let first = cluster.workers[0].next_batch().unwrap();
+    (0..BATCH_SIZE).for_each(|client| cluster.submit(client));
+    pass(1).await;
+    let long = 1_000_000_000;
+    cluster.workers[0].respond_after(&first, &[(0, ErrorCode::Ok, "")], long);
+    pass(1).await;
+    assert_eq!(cluster.started(), [BATCH_SIZE]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -429,8 +429,14 @@ async fn a_worker_that_reports_twice_that_it_is_ready_is_counted_once() {
         replicas: 1,
         limit: DEPTH as u32,
         offer: None,
+        is_shared: false,
     };
-    let windows = node.agent.windows.subscribe(Upstream::Local).next().await;
+    let windows = node
+        .agent
+        .windows
+        .subscribe(Upstream::Local, None, None)
+        .next()
+        .await;
     assert_eq!(windows, [(key(1, 0), Some(window))]);
     assert_eq!(node.gauge("mosec_agent_ready_workers", "A"), 1.0);
     worker.kill();

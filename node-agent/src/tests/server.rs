@@ -5,18 +5,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mosec_dispatch::Payload;
+use mosec_dispatch::places::reservation_time;
 use mosec_types::{ErrorCode, Incarnation, ReplicaId, RequestId, RouteIndex, SpanKind, StageKey};
 use mosec_wire::link::frame::{Frame, FrameError, Kind};
 use mosec_wire::link::transport::{
     CloseCode, Connection, ListenerConfig, MAX_INLINE_BYTES, QuicConnector, QuicListener, Settings, in_memory,
 };
 use mosec_wire::tls::{ClusterCa, Role};
-use mosec_wire::{Batch, Disposition, Item, ItemResponse, LinkError};
+use mosec_wire::{Batch, Demand, Disposition, Item, ItemResponse, LinkError};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::harness::{TIMEOUT, TestNode, TestWorker, key, topology, wait_for, wait_for_batch, within};
+use super::harness::{
+    TIMEOUT, TestNode, TestUpstream, TestWorker, key, topology, wait_for, wait_for_batch, within,
+};
 use super::later_stages::add_next_stage;
 use crate::pool::credit_windows::Upstream;
 use crate::supervisor::{Replica, Shared};
@@ -115,6 +118,14 @@ impl TestLink {
         }
     }
 
+    /// Returns the number of requests in the next report of free places.
+    async fn next_room(&mut self) -> Option<u32> {
+        match self.next_frame().await {
+            Some(Frame::Room { room, .. }) => room.requests,
+            other => panic!("expected room, found {other:?}"),
+        }
+    }
+
     /// Stops the agent. The next frame has to be `Drain`.
     async fn drain(&mut self) {
         self.stop.cancel();
@@ -127,7 +138,7 @@ impl TestLink {
         while all.len() < count {
             match self.next_frame().await {
                 Some(Frame::Responses { batch, responses }) if batch == number => all.extend(responses),
-                Some(Frame::Idle { .. }) => {}
+                Some(Frame::Idle { .. } | Frame::Room { .. }) => {}
                 other => panic!("expected responses to batch {number}, found {other:?}"),
             }
         }
@@ -203,6 +214,11 @@ async fn responses_to_traced_requests_have_spans() {
 async fn the_upstream_of_the_last_batch_is_told_that_a_worker_is_idle() {
     let node = TestNode::new();
     let worker = node.add_worker(&node.pool(1, 0));
+    // After some short batches, the upstreams get no reports of free places.
+    for _ in 0..4 {
+        let _outcomes = Arc::<TestUpstream>::default().send(&node.pool(1, 0), 0, &["a"]);
+        worker.respond_to_next(&[(0, ErrorCode::Ok, "A")]);
+    }
     let mut links = [Upstream::Gateway; 2].map(|upstream| TestLink::new(&node, upstream));
     let mut batches = Vec::new();
     for link in &mut links {
@@ -326,13 +342,54 @@ async fn windows_are_reported_as_they_change_and_shared_between_upstreams() {
     let worker = node.add_worker(&pool);
     assert_eq!(link.next_window().await, (key(1, 0), 1, 2));
     let mut other = TestLink::new(&node, Upstream::Gateway);
-    // Both may send a batch while one runs, so that the node can merge them.
-    assert_eq!(link.next_window().await, (key(1, 0), 2, 2));
-    assert_eq!(other.next_window().await, (key(1, 0), 2, 2));
+    // Both get the whole window, which is now shared.
+    assert_eq!(link.next_window().await, (key(1, 0), 1, 2));
+    assert_eq!(other.next_window().await, (key(1, 0), 1, 2));
+    assert!(node.agent.windows.is_shared(key(1, 0)));
     other.connection.sender.abort(CloseCode::Closed);
     assert_eq!(link.next_window().await, (key(1, 0), 1, 2));
     pool.remove_worker(&worker.worker);
     assert_eq!(link.next_window().await, (key(1, 0), 0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_place_goes_to_the_next_upstream_if_the_first_is_silent_or_disconnects() {
+    for disconnects in [false, true] {
+        let node = TestNode::new();
+        let worker = node.add_worker(&node.pool(1, 0));
+        let [mut first, mut second, _idle] =
+            [Upstream::Gateway; 3].map(|upstream| TestLink::new(&node, upstream));
+        let demand = Demand {
+            number: 1,
+            requests: 100,
+            needs_answer: true,
+            ..Demand::default()
+        };
+        for (link, requests) in [(&mut first, 8), (&mut second, 0)] {
+            link.next_window().await;
+            link.send_frame(Frame::Demand {
+                stage: key(1, 0),
+                demand,
+            });
+            assert_eq!(link.next_room().await, Some(requests));
+        }
+        let number = second.send(key(1, 0), 0, &["a"]);
+        let response = second.responses(number, 1).await.remove(0);
+        assert_eq!(response.disposition, Disposition::NoPlace { losses: 0 });
+        let start = Instant::now();
+        if disconnects {
+            first.connection.sender.abort(CloseCode::Closed);
+        }
+        while second.next_room().await != Some(8) {}
+        let expected = if disconnects {
+            Duration::ZERO
+        } else {
+            reservation_time(Duration::ZERO)
+        };
+        assert_eq!(start.elapsed(), expected);
+        second.send(key(1, 0), 0, &["a"; 8]);
+        wait_for_batch(&worker).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -36,8 +36,8 @@ fn take_list(worker: &TestWorker) -> Batch {
 #[tokio::test]
 async fn a_batch_that_is_set_aside_widens_only_the_window_of_its_upstream() {
     let (node, pool, worker, upstream) = pool_with_worker();
-    let mut own = node.agent.windows.subscribe(Upstream::Local);
-    let mut other = node.agent.windows.subscribe(Upstream::Gateway).of_link(7);
+    let mut own = node.agent.windows.subscribe(Upstream::Local, None, None);
+    let mut other = node.agent.windows.subscribe(Upstream::Gateway, Some(7), None);
     let change = |windows: &mut UpstreamWindows| {
         let window = windows.next().now_or_never()?.pop()?.1?;
         Some((window.replicas, window.limit))
@@ -108,7 +108,8 @@ async fn a_node_does_not_gather_lists_that_other_nodes_could_run() {
             pool.expect_lists();
         }
         let _worker = node.add_worker(&pool);
-        let [mut gateway, _other] = [Upstream::Gateway; 2].map(|kind| node.agent.windows.subscribe(kind));
+        let [mut gateway, _other] =
+            [Upstream::Gateway; 2].map(|kind| node.agent.windows.subscribe(kind, None, None));
         let window = gateway.next().await.remove(0).1.unwrap();
         assert_eq!(window.offer.is_none(), has_lists);
     }

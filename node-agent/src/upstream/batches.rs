@@ -30,13 +30,25 @@ pub(super) const MAX_UNSENT_RESPONSE_BYTES: usize = 64 << 20;
 const MAX_EARLY_CANCELLATIONS: usize = 256;
 
 /// The batches of one link that have requests without a response.
-#[derive(Default)]
 pub(super) struct IncomingBatches {
+    link: usize,
     state: Mutex<State>,
     /// Size of the large responses that the link has not sent yet.
     unsent_bytes: AtomicUsize,
     /// Notified when `unsent_bytes` is within its limit again.
     has_sent: Notify,
+}
+
+impl Default for IncomingBatches {
+    fn default() -> Self {
+        static LINKS: AtomicUsize = AtomicUsize::new(0);
+        Self {
+            link: LINKS.fetch_add(1, Ordering::Relaxed),
+            state: Mutex::default(),
+            unsent_bytes: AtomicUsize::new(0),
+            has_sent: Notify::new(),
+        }
+    }
 }
 
 #[derive(Default)]
@@ -64,9 +76,9 @@ pub(super) struct IncomingBatch {
 }
 
 impl IncomingBatches {
-    /// Returns a number that no other link has while this link or one of its batches exists.
-    pub(super) fn link(self: &Arc<Self>) -> usize {
-        Arc::as_ptr(self).addr()
+    /// Returns a number that no other link of this process has had.
+    pub(super) fn link(&self) -> usize {
+        self.link
     }
 
     pub(super) fn add(
@@ -182,13 +194,14 @@ impl Drop for IncomingBatch {
 pub(super) struct RemoteOwner {
     pub(super) batch: Arc<IncomingBatch>,
     pub(super) is_movable: bool,
+    pub(super) link_time: Duration,
 }
 
 impl BatchOwner for RemoteOwner {
     fn return_requests(&self, requests: Vec<Request>, cause: FailureCause) {
         let code = match cause {
             FailureCause::Worker | FailureCause::Link => ErrorCode::ReplicaLost,
-            FailureCause::Rejected => ErrorCode::NoReplica,
+            FailureCause::Rejected | FailureCause::NoPlace => ErrorCode::NoReplica,
         };
         for request in requests {
             request.return_to_sender(cause, code);
@@ -201,6 +214,10 @@ impl BatchOwner for RemoteOwner {
 
     fn link(&self) -> Option<usize> {
         Some(self.batch.batches.link())
+    }
+
+    fn link_time(&self) -> Duration {
+        self.link_time
     }
 
     fn report_idle(&self) {

@@ -179,6 +179,10 @@ impl ResponseSink for LinkResponder {
                 cause: FailureCause::Rejected,
                 losses,
             }) => Disposition::Rejected { losses },
+            Some(Returned {
+                cause: FailureCause::NoPlace,
+                losses,
+            }) => Disposition::NoPlace { losses },
             Some(Returned { losses, .. }) => Disposition::Lost { losses },
         };
         self.finish(ItemResponse {
@@ -406,6 +410,7 @@ mod tests {
         }
         // The last request is at a later stage.
         drop(RemoteOwner {
+            link_time: Default::default(),
             batch: running.batch.clone(),
             is_movable: false,
         });
@@ -414,6 +419,7 @@ mod tests {
         assert_eq!(next.unwrap(), Some(Frame::Heartbeat), "the credit has waited");
         assert_eq!(within("credit", batches.released_credits()).await, [1]);
         drop(RemoteOwner {
+            link_time: Default::default(),
             batch: batches.add(2, STAGE, 1, ends.1.sender.clone()),
             is_movable: false,
         });

@@ -19,6 +19,7 @@ use crate::agent::Agent;
 use crate::pool::Pool;
 use crate::pool::credit_windows::Upstream;
 use crate::pool::queue::PoolTarget;
+use crate::pool::rooms::Rooms;
 
 /// Explains why [`may_send`] rejects a batch.
 const SENDER_RULE: &str =
@@ -54,10 +55,16 @@ pub async fn serve_link(
     tokio::spawn(drain_when_outdated(outdated.clone(), stop.clone()));
     receiver.use_arena(agent.arenas());
     let batches = Arc::<IncomingBatches>::default();
-    let mut windows = agent.windows.subscribe(upstream).of_link(batches.link());
+    let (link, rooms) = (batches.link(), Arc::<Rooms>::default());
+    let mut windows = agent.windows.subscribe(
+        upstream,
+        Some(link),
+        sender.supports_places().then(|| rooms.clone()),
+    );
     if !sender.supports_parts() {
         windows.hide_offers();
     }
+    let mut round_trip = RoundTrip::default();
     let mut has_warned = false;
     let mut is_draining = false;
     // Until this time, batches may arrive that the upstream sent before it received the `Drain` frame.
@@ -70,6 +77,13 @@ pub async fn serve_link(
                     let window = window.unwrap_or_default();
                     // `Window` frames are never too large.
                     let _ = sender.send(Frame::Window { stage, window });
+                }
+                continue;
+            }
+            reports = rooms.next() => {
+                for (stage, room) in reports {
+                    // `Room` frames are never too large.
+                    let _ = sender.send(Frame::Room { stage, room });
                 }
                 continue;
             }
@@ -118,7 +132,14 @@ pub async fn serve_link(
                     true => Err(ErrorCode::UnknownStage),
                     false => find_pool(&agent, &mut batch),
                 };
-                handle_batch(pool, batch, missing, is_allowed, &batches, &sender);
+                let link_time = round_trip.get(&sender) + receiver.transfer_time();
+                handle_batch(pool, batch, missing, is_allowed, link_time, &batches, &sender);
+            }
+            Ok(Some(Frame::Demand { stage, demand })) => {
+                let is_for_upstream = |pool: &Arc<Pool>| upstream.sends_to(&pool.spec, stage.stage);
+                if let Some(pool) = agent.pool(stage).filter(is_for_upstream) {
+                    pool.record_demand(Some(link), demand);
+                }
             }
             Ok(Some(Frame::Cancel { batch, items })) => batches.cancel(batch, &items),
             Ok(Some(other)) => {
@@ -136,6 +157,8 @@ pub async fn serve_link(
     };
     // Responses to requests that are still running can no longer be sent.
     batches.cancel_all();
+    drop(windows);
+    agent.pools().iter().for_each(|pool| pool.forget_upstream(link));
     sender.close();
     // The upstream ends the link when it has read everything. Until then, its frames are read, because unread ones would
     // end the connection early.
@@ -150,6 +173,20 @@ pub async fn serve_link(
         () = time_limit => {}
     }
     error
+}
+
+/// The round-trip time of a link. Reading it locks the connection, so it is not read for each batch.
+#[derive(Default)]
+struct RoundTrip(Option<(Instant, Duration)>);
+
+impl RoundTrip {
+    const MAX_AGE: Duration = Duration::from_millis(100);
+
+    fn get(&mut self, sender: &FrameSender) -> Duration {
+        let now = Instant::now();
+        self.0.take_if(|(read_at, _)| now >= *read_at + Self::MAX_AGE);
+        self.0.get_or_insert_with(|| (now, sender.round_trip())).1
+    }
 }
 
 /// Cancels `stop` when the upstream has had time to replace an outdated link.
@@ -202,6 +239,7 @@ fn handle_batch(
     batch: Batch,
     missing: Vec<(u32, usize)>,
     is_allowed: bool,
+    link_time: Duration,
     batches: &Arc<IncomingBatches>,
     sender: &FrameSender,
 ) {
@@ -248,10 +286,12 @@ fn handle_batch(
             let to_complete = (!missing.is_empty()).then(|| incoming.clone());
             let batch = DispatchedBatch {
                 stage,
+                number,
                 requests,
                 owner: Arc::new(RemoteOwner {
                     batch: incoming,
                     is_movable,
+                    link_time,
                 }),
                 // Upstreams do not report how long they have waited for further requests.
                 collected: None,

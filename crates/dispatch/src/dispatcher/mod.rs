@@ -6,6 +6,7 @@
 
 pub(crate) mod backlog;
 pub(crate) mod config;
+mod demands;
 mod homes;
 mod overload_log;
 mod parts;
@@ -30,7 +31,7 @@ use self::config::StageConfig;
 use self::state::{DeferredActions, State};
 use crate::metrics::stage::{StageMetrics, StageSnapshot};
 use crate::metrics::{DispatchMetrics, Snapshot};
-use crate::policy::batch::{self, Availability, Decision};
+use crate::policy::batch::{self, Availability, Decision, Limits};
 use crate::policy::queue::EXPIRY_CHECK_INTERVAL;
 use crate::policy::targets::TargetId;
 use crate::request::Request;
@@ -284,6 +285,9 @@ impl Dispatcher {
             state.targets.resume(now);
             change(&mut state, &mut actions, now);
             self.form_batches(&mut state, &mut actions, now);
+            if state.targets.has_shared() {
+                self.report_demands(&mut state, &mut actions, now);
+            }
             let sent_ahead = state.targets.total().sent_ahead;
             state.queue.release_credits(sent_ahead, &mut actions.credits);
             self.metrics.migrated.inc_by(actions.migrated.len() as u64);
@@ -319,7 +323,7 @@ impl Dispatcher {
             let for_list = state.queue.lists.front();
             let for_list = for_list.and_then(|&(giver, _)| state.targets.pick_for_list(giver));
             let is_retry = for_list.is_some() || !state.queue.retries.is_empty();
-            let mut home = None;
+            let (mut home, mut with_room) = (None, None);
             let mut requests = if for_list.is_some() {
                 Vec::from_iter(state.queue.lists.pop_front().map(|(_, request)| request))
             } else if is_retry {
@@ -344,7 +348,17 @@ impl Dispatcher {
                 let limits = self.config.limits;
                 let view = state.queue.view(limits, state.batch_time.mean());
                 match batch::decide(view, limits, availability, now) {
-                    Decision::Send => state.queue.take_batch(limits, now, &mut actions.credits),
+                    Decision::Send => {
+                        // The room of the target may be the rest of a batch that other upstreams have begun.
+                        let may_be_cut = limits.max_requests > 1 && state.targets.has_shared();
+                        with_room = may_be_cut.then(|| state.targets.pick(rand::random())).flatten();
+                        let room = with_room.and_then(|id| state.targets.room(id));
+                        let fitting = Limits {
+                            max_requests: limits.max_requests.min(room.unwrap_or(usize::MAX)),
+                            ..limits
+                        };
+                        state.queue.take_batch(fitting, now, &mut actions.credits)
+                    }
                     Decision::WaitUntil(at) => {
                         if availability == Availability::Idle {
                             state.collecting_since.get_or_insert(now);
@@ -381,6 +395,7 @@ impl Dispatcher {
             let picked = preferred
                 .or(home)
                 .or(for_list)
+                .or(with_room)
                 .or_else(|| state.targets.pick(rand::random()));
             let Some((id, target)) = picked.and_then(|id| Some((id, state.targets.get(id)?.clone()))) else {
                 state.queue.retries.push_front(requests);
@@ -388,6 +403,7 @@ impl Dispatcher {
             };
             let load = state.targets.load(id);
             state.targets.start_batch(id, requests.len());
+            let number = state.targets.number_batch(id, requests.len());
             if state.targets.has_offers() {
                 state
                     .throttle
@@ -401,8 +417,9 @@ impl Dispatcher {
             self.metrics.batches.record_size(requests.len());
             let batch = DispatchedBatch {
                 stage: self.config.key,
+                number,
                 requests,
-                owner: sent.into_owner(state.queue.take_job_turn()),
+                owner: sent.into_owner(number, state.queue.take_job_turn()),
                 collected,
                 part: None,
             };

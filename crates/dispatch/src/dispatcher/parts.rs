@@ -19,7 +19,7 @@ impl Dispatcher {
         }
         // Earlier parts are still completed, because they would otherwise keep their credit for all of `max_wait`.
         let only_completes = !state.throttle.permits(now);
-        let Some(picked) = state.targets.pick_for_part(limits.max_requests, only_completes) else {
+        let Some(picked) = state.targets.pick_for_part(only_completes) else {
             return false;
         };
         let view = state.queue.view(limits, state.batch_time.mean());
@@ -43,13 +43,15 @@ impl Dispatcher {
             .map(|since| now.saturating_duration_since(since));
         self.record_waits(state, &mut requests, now, collected);
         let (size, load) = (requests.len(), state.targets.load(picked.id));
-        let unfinished = state.targets.start_part(picked.id, size, limits.max_requests);
+        let unfinished = state.targets.start_part(picked.id, size);
+        let number = state.targets.number_batch(picked.id, size);
         state.throttle.record_part(size, unfinished, limits, now);
         let sent = self.open_batch(picked.id, size, load, part, false, now);
         let batch = DispatchedBatch {
             stage: self.config.key,
+            number,
             requests,
-            owner: sent.into_owner(state.queue.take_job_turn()),
+            owner: sent.into_owner(number, state.queue.take_job_turn()),
             collected: None,
             part,
         };

@@ -40,15 +40,15 @@ impl Dispatcher {
         self.state.lock().queue.clients()
     }
 
-    /// Returns this dispatcher's share of the ready replicas.
+    /// Returns the number of ready replicas, which other upstreams may use too.
     pub fn ready_replicas(&self) -> usize {
         self.state.lock().targets.total().replicas
     }
 
-    /// Returns how many batches the targets accept from this dispatcher, including those that they have.
+    /// Returns how many batches the targets accept if no other upstream sends any, including those that they have.
     pub fn max_in_flight(&self) -> usize {
         let total = self.state.lock().targets.total();
-        total.in_flight + total.credits
+        total.limit.max(total.in_flight + total.credits)
     }
 
     /// Returns how many further batches the targets accept now.

@@ -24,6 +24,7 @@ const REJECTION_PAUSE: Duration = Duration::from_millis(20);
 pub(super) struct SentBatch {
     dispatcher: Weak<Dispatcher>,
     target: TargetId,
+    number: u64,
     sent: Instant,
     /// Number of requests.
     size: usize,
@@ -39,8 +40,8 @@ pub(super) struct SentBatch {
 }
 
 impl SentBatch {
-    pub(super) fn into_owner(mut self, job_turn: Option<JobTurn>) -> Arc<Self> {
-        self.job_turn = job_turn;
+    pub(super) fn into_owner(mut self, number: u64, job_turn: Option<JobTurn>) -> Arc<Self> {
+        (self.number, self.job_turn) = (number, job_turn);
         Arc::new(self)
     }
 }
@@ -117,6 +118,7 @@ impl Dispatcher {
         SentBatch {
             dispatcher: self.this.clone(),
             target,
+            number: 0,
             sent: now,
             size,
             is_part: part.is_some(),
@@ -135,10 +137,9 @@ impl Dispatcher {
                 let elapsed = now.saturating_duration_since(batch.sent);
                 state.batch_time.observe(credit::time_of_one(elapsed, batch.load));
             }
+            state.targets.forget_batch(batch.target, batch.number);
             if batch.is_part {
-                state
-                    .targets
-                    .finish_part(batch.target, batch.size, self.config.limits.max_requests);
+                state.targets.finish_part(batch.target, batch.size);
             } else {
                 state.targets.finish_batch(batch.target, batch.size);
             }
@@ -157,8 +158,8 @@ impl Dispatcher {
                     actions.failed.push((request, code));
                     continue;
                 }
-                // The node had no worker for the part, so its requests continue to wait here.
-                let keeps_waiting = batch.is_part && request.losses == 0;
+                // The node had no worker for the requests, so they continue to wait here.
+                let keeps_waiting = (batch.is_part || cause == FailureCause::NoPlace) && request.losses == 0;
                 if request.traced && !keeps_waiting {
                     // The time at the target counts as time in the queue, so that the spans add up to the total time.
                     let elapsed = now.saturating_duration_since(request.arrived);
@@ -191,12 +192,11 @@ impl Dispatcher {
             if !together.is_empty() {
                 state.queue.retries.push_back(together);
             }
-            if cause == FailureCause::Rejected && batch.is_part {
-                state.targets.record_returned_part(batch.target);
-            } else if cause == FailureCause::Rejected {
-                state.targets.pause(batch.target, now + REJECTION_PAUSE);
-            } else {
-                self.metrics.retries.inc_by(retries);
+            match cause {
+                FailureCause::NoPlace => state.targets.record_miss(batch.target),
+                FailureCause::Rejected if batch.is_part => state.targets.record_returned_part(batch.target),
+                FailureCause::Rejected => state.targets.pause(batch.target, now + REJECTION_PAUSE),
+                FailureCause::Worker | FailureCause::Link => self.metrics.retries.inc_by(retries),
             }
         });
     }

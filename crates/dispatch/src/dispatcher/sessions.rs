@@ -36,10 +36,14 @@ impl Dispatcher {
             let mut requests = vec![request];
             self.record_waits(state, &mut requests, now, None);
             state.targets.start_batch(*id, 1);
+            let number = state.targets.number_batch(*id, 1);
             let batch = DispatchedBatch {
                 stage: self.config.key,
+                number,
                 requests,
-                owner: self.open_batch(*id, 1, load, None, false, now).into_owner(None),
+                owner: self
+                    .open_batch(*id, 1, load, None, false, now)
+                    .into_owner(number, None),
                 collected: None,
                 part: None,
             };

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mosec_types::ErrorCode;
 use mosec_types::recent::StageMeter;
+use mosec_types::{ErrorCode, StageKey};
+use mosec_wire::Demand;
 use tokio::time::Instant;
 
 use crate::dispatcher::backlog::{Backlog, UpstreamCredit};
@@ -56,6 +57,7 @@ pub(super) struct State {
 #[derive(Default)]
 pub(super) struct DeferredActions {
     pub(super) batches: Vec<(Arc<dyn Target>, DispatchedBatch)>,
+    pub(super) demands: Vec<(Arc<dyn Target>, StageKey, Demand)>,
     pub(super) failed: Vec<(Request, ErrorCode)>,
     /// Requests that return to their senders, which send them to another revision.
     pub(super) migrated: Vec<Request>,
@@ -72,6 +74,9 @@ impl DeferredActions {
         for (target, batch) in self.batches {
             target.send(batch);
         }
+        for (target, stage, demand) in self.demands {
+            target.report_demand(stage, demand);
+        }
         for (request, code) in self.failed {
             request.fail(code);
         }
@@ -86,6 +91,7 @@ impl State {
     pub(super) fn new(config: &StageConfig) -> Self {
         Self {
             queue: Backlog::new(config),
+            targets: Targets::new(config.limits.max_requests),
             // A new dispatcher accepts requests for the grace period, because its targets have yet to report windows.
             last_ready: Some(Instant::now()),
             was_ever_ready: false,

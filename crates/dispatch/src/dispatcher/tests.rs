@@ -100,6 +100,7 @@ impl Bench {
                 replicas,
                 limit,
                 offer: None,
+                is_shared: false,
             },
         );
     }
@@ -134,6 +135,7 @@ pub(crate) fn window(replicas: u32, limit: u32) -> Window {
         replicas,
         limit,
         offer: None,
+        is_shared: false,
     }
 }
 

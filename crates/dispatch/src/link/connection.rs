@@ -162,6 +162,7 @@ async fn receive(
             Ok(Some(Frame::Responses { batch, responses })) => link.on_responses(batch, responses),
             Ok(Some(Frame::Credit { batch })) => link.on_credit(batch),
             Ok(Some(Frame::Idle { stage })) => registry.report_idle(stage, id),
+            Ok(Some(Frame::Room { stage, room })) => registry.set_room(stage, id, room),
             Ok(Some(Frame::Heartbeat)) => {}
             // A draining node gets no further batches, so its windows no longer apply.
             Ok(Some(Frame::Window { .. })) if *has_drained => {}

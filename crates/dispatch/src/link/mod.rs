@@ -12,7 +12,7 @@ use std::sync::Arc;
 use mosec_types::{ErrorCode, NodeId, Span, SpanKind, StageIndex, StageKey};
 use mosec_wire::link::frame::Frame;
 use mosec_wire::link::transport::{CloseCode, FrameSender, IncomingTunnel};
-use mosec_wire::{Batch, Disposition, Item, ItemResponse, Payload};
+use mosec_wire::{Batch, Demand, Disposition, Item, ItemResponse, Payload};
 use parking_lot::Mutex;
 use prometheus::IntCounter;
 use tokio::time::Instant;
@@ -36,9 +36,8 @@ pub(crate) struct Link {
 /// The batches that the node has.
 #[derive(Default)]
 struct Batches {
-    last_number: u64,
-    /// `last_number` at the last check for expired requests.
-    checked_number: u64,
+    /// Whether a batch was sent since the last check for expired requests.
+    has_new: bool,
     open: HashMap<u64, OpenBatch>,
     is_closed: bool,
 }
@@ -81,7 +80,8 @@ impl Link {
     /// Handles responses of the node.
     fn on_responses(&self, number: u64, responses: Vec<ItemResponse>) {
         let now = Instant::now();
-        let (mut answered, mut rejected, mut lost) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut answered, mut rejected) = (Vec::new(), Vec::new());
+        let (mut lost, mut unplaced) = (Vec::new(), Vec::new());
         // Rejected requests that may have caused a worker of the node to fail, and long lists. Each is sent separately.
         let mut singles = Vec::new();
         let (owner, finished) = {
@@ -133,6 +133,7 @@ impl Link {
                         singles.push(request);
                     }
                     Disposition::Rejected { .. } => rejected.push(request),
+                    Disposition::NoPlace { .. } => unplaced.push(request),
                     Disposition::Lost { losses } => {
                         request.update_losses(losses);
                         lost.push(request);
@@ -148,7 +149,11 @@ impl Link {
         let singles = singles
             .into_iter()
             .map(|request| (vec![request], FailureCause::Rejected));
-        let returned = [(rejected, FailureCause::Rejected), (lost, FailureCause::Worker)];
+        let returned = [
+            (rejected, FailureCause::Rejected),
+            (lost, FailureCause::Worker),
+            (unplaced, FailureCause::NoPlace),
+        ];
         for (requests, cause) in returned.into_iter().chain(singles) {
             if !requests.is_empty() {
                 owner.return_requests(requests, cause);
@@ -187,8 +192,7 @@ impl Link {
         let (mut expired, mut frames) = (Vec::new(), Vec::new());
         {
             let mut batches = self.batches.lock();
-            if batches.checked_number != batches.last_number {
-                batches.checked_number = batches.last_number;
+            if std::mem::take(&mut batches.has_new) {
                 large::pace::record_batches();
             }
             for (&number, batch) in &mut batches.open {
@@ -293,9 +297,15 @@ impl Target for Link {
         self.node.as_str()
     }
 
+    fn report_demand(&self, stage: StageKey, demand: Demand) {
+        // This frame is never too large.
+        let _ = self.sender.send(Frame::Demand { stage, demand });
+    }
+
     fn send(&self, batch: DispatchedBatch) {
         let DispatchedBatch {
             stage,
+            number,
             requests,
             owner,
             part,
@@ -307,14 +317,13 @@ impl Target for Link {
             .iter()
             .map(|request| item(request, &*owner, now))
             .collect();
-        let number = {
+        {
             let mut batches = self.batches.lock();
             if batches.is_closed {
                 drop(batches);
                 return owner.return_requests(requests, FailureCause::Rejected);
             }
-            batches.last_number += 1;
-            let number = batches.last_number;
+            batches.has_new = true;
             let open = OpenBatch {
                 stage,
                 unanswered: requests.len(),
@@ -324,8 +333,7 @@ impl Target for Link {
                 large_results: BTreeMap::new(),
             };
             batches.open.insert(number, open);
-            number
-        };
+        }
         let frame = Frame::Batch(Batch {
             number,
             stage,

@@ -61,6 +61,7 @@ impl Bench {
                 replicas,
                 limit,
                 offer: None,
+                is_shared: false,
             },
         );
     }

@@ -1,25 +1,35 @@
-//! How many batches a replica, a node and each of its upstreams may have in flight. Pure.
+//! How many batches a replica and a node may have in flight. Pure.
 
 use std::time::Duration;
 
 use mosec_wire::Window;
 
-/// Duration of the work that may wait at a replica. This is several times the round trip and wake-up of a dispatcher
-/// (about 0.1 ms on a busy machine), so that a replica always has work. It is short, so that few requests wait at a
-/// replica that fails.
-const PREFETCH_TIME: Duration = Duration::from_micros(400);
+/// Time that a free replica needs to get its next batch from the same process. It covers the wake-ups of an agent, a
+/// dispatcher and the worker, each about 0.1 ms on a busy machine.
+const WAKE_UP_TIME: Duration = Duration::from_micros(400);
 
-/// Adds to [`PREFETCH_TIME`] for each byte of a batch, because a link needs about this long to copy and encrypt it.
-const TRANSFER_NANOS_PER_BYTE: u64 = 2;
-/// The transfer of larger batches does not count, because they would fill the shared memory while they wait.
-const MAX_COUNTED_BYTES: usize = 2 << 20;
+/// A batch is prefetched if the replica would otherwise wait for more than this share of its time. If not, requests wait in
+/// a queue, form larger batches, and go to the replica that is free first.
+const NOTICEABLE_SHARE: f64 = 1.0 / 32.0;
 
 /// Maximum number of batches in flight to one replica. This is a quarter of its ring, so the ring is never full.
 pub const MAX_DEPTH: u32 = 16;
 
-/// Longer batches are not prefetched. A replica then waits up to a millisecond for its next batch, which costs at most 2% of
-/// its time. In return, requests wait in a queue, form larger batches, and go to the replica that is free first.
-const MAX_PREFETCHED_BATCH_TIME: Duration = Duration::from_millis(50);
+/// Limits the work of a replica if more than one batch is prefetched. On a link that is slower than the replicas, each
+/// further batch would make all transfers longer.
+const MAX_PREFETCHED_TIME: Duration = Duration::from_millis(200);
+
+/// Limits the payloads that a slow link adds for one replica, because they wait in shared memory.
+const MAX_PREFETCHED_BYTES: usize = 32 << 20;
+
+/// [`Pace`] averages about this number of batches.
+const PACE_MEMORY: f64 = 32.0;
+
+/// One quick batch says little about a model whose times vary.
+const MIN_PACE_SAMPLES: f64 = 4.0;
+
+/// [`Pace`] keeps its depth while the time of a batch is within this factor of one that has this depth.
+const PACE_TOLERANCE: f64 = 1.25;
 
 /// The window of a stage whose replica starts on a node without a ready one. Requests wait for it (ADR 59).
 ///
@@ -28,32 +38,72 @@ pub const STARTING: Window = Window {
     replicas: 0,
     limit: 1,
     offer: None,
+    is_shared: false,
 };
 
 /// Asks for the next batch, because a replica waits for its trial (ADR 77). The real window follows at once, because
 /// upstreams up to release 0.3 treat this one as closed.
 pub const INVITATION: Window = Window { limit: 2, ..STARTING };
 
-/// Returns how many batches one replica may have: the running one and those that are prefetched.
+/// Returns how many batches a replica may have in its ring: the running one and those that are prefetched.
 ///
-/// `batch_time`: duration of a batch at this replica, `None` before the first one. `batch_bytes`: size of the payloads of
-/// its last batch. Usually, one batch is prefetched. If batches run for less time than they need to arrive, more are
-/// prefetched, and if they are long, none. The result is a power of two, so that it does not change with each small change
-/// of `batch_time`.
-pub fn depth(batch_time: Option<Duration>, batch_bytes: usize) -> u32 {
-    let Some(batch_time) = batch_time else { return 2 };
-    if batch_time >= MAX_PREFETCHED_BATCH_TIME {
+/// `batch_time`: duration of a batch at this replica, `None` before the first one.
+pub fn depth(batch_time: Option<Duration>) -> u32 {
+    batch_time.map_or(2, |time| depth_behind_link(time.as_secs_f64(), 0.0))
+}
+
+/// Returns the number of batches that keeps a replica busy. Both times are in seconds.
+///
+/// The result is a power of two, so that it does not change with each small change of the times.
+fn depth_behind_link(batch_time: f64, link_time: f64) -> u32 {
+    let wake_up = WAKE_UP_TIME.as_secs_f64();
+    if wake_up + link_time <= batch_time * NOTICEABLE_SHARE {
         return 1;
     }
-    let counted_bytes = if batch_bytes <= MAX_COUNTED_BYTES {
-        batch_bytes as u64
-    } else {
-        0
-    };
-    let transfer = Duration::from_nanos(counted_bytes * TRANSFER_NANOS_PER_BYTE);
-    let fits = (PREFETCH_TIME + transfer).as_nanos() / batch_time.as_nanos().max(1);
-    let fits = u32::try_from(fits).unwrap_or(u32::MAX).min(MAX_DEPTH);
+    // A batch may also wait for the transfer of the one before it.
+    let fetch_time = (wake_up + 2.0 * link_time).min(MAX_PREFETCHED_TIME.as_secs_f64());
+    let fits = ((fetch_time / batch_time) as u32).min(MAX_DEPTH);
     (fits + 1).next_power_of_two().clamp(2, MAX_DEPTH)
+}
+
+/// Compares the duration of a stage's batches on one node with the time to fetch one.
+#[derive(Debug, Default)]
+pub struct Pace {
+    samples: f64,
+    /// Moving averages in seconds.
+    batch_time: f64,
+    link_time: f64,
+    prefetched: u32,
+}
+
+impl Pace {
+    /// Records a finished batch. `link_time`: as in [`BatchOwner::link_time`](crate::BatchOwner::link_time).
+    pub fn record(&mut self, batch_time: Duration, link_time: Duration, bytes: usize) {
+        self.samples = (self.samples + 1.0).min(PACE_MEMORY);
+        self.batch_time += (batch_time.as_secs_f64() - self.batch_time) / self.samples;
+        self.link_time += (link_time.as_secs_f64() - self.link_time) / self.samples;
+        let depth_at = |factor: f64| depth_behind_link(self.batch_time * factor, self.link_time);
+        let depth = self
+            .depth()
+            .max(depth_at(PACE_TOLERANCE))
+            .min(depth_at(1.0 / PACE_TOLERANCE));
+        let fitting = (MAX_PREFETCHED_BYTES / bytes.max(1)).min(MAX_DEPTH as usize);
+        self.prefetched = (depth - 1).min(fitting as u32);
+    }
+
+    /// Returns how many batches the node should have for each replica. It is 1 before the first batch.
+    pub fn depth(&self) -> u32 {
+        self.prefetched + 1
+    }
+
+    /// Returns whether batches are known to need prefetching.
+    pub fn needs_prefetching(&self) -> bool {
+        self.prefetched > 0 && self.samples >= MIN_PACE_SAMPLES
+    }
+
+    pub fn link_time(&self) -> Duration {
+        Duration::from_secs_f64(self.link_time.max(0.0))
+    }
 }
 
 /// Minimum result of [`slow_after`]. A batch that has run for less time probably ends soon.
@@ -69,72 +119,19 @@ pub fn slow_after(batch_time: Option<Duration>) -> Duration {
     batch_time.map_or(FIRST_SLOW_TIME, |time| (time * 4).max(MIN_SLOW_TIME))
 }
 
-/// Returns the share of a stage's window on a node that each of its upstreams gets.
+/// Widens the window of a first stage that has both clients and short jobs.
 ///
-/// `window`: ready replicas of the node, and the sum of their depths. `upstreams`: number of processes that may send to the
-/// stage. Shares are rounded up so that each upstream has at least one credit.
-///
-/// If there are more upstreams than replicas, each upstream gets an additional credit. Their batches are small, and the
-/// node can only merge those that arrive while others run. It queues the batches that exceed its window because of
-/// this.
-pub fn share(window: Window, upstreams: usize) -> Window {
-    let upstreams = u32::try_from(upstreams.max(1)).unwrap_or(u32::MAX);
-    let additional = u32::from((1..upstreams).contains(&window.replicas));
-    Window {
-        replicas: window.replicas.div_ceil(upstreams) + additional,
-        limit: window.limit.div_ceil(upstreams) + additional,
-        offer: window.offer,
-    }
-}
-
-/// Like [`share`], but without the additional credit, for long batches of which [enough wait](is_backed_up) at the node.
-/// Each further one would add its duration to the latency of all requests.
-pub fn share_if_backed_up(window: Window, upstreams: usize) -> Window {
-    let share = share_of_connections(window, upstreams);
-    Window {
-        limit: share.replicas,
-        ..share
-    }
-}
-
-/// Returns whether enough full batches wait at a node. This lasts until an idle replica finds none.
-pub fn is_backed_up(
-    was_backed_up: bool,
-    full_batches: usize,
-    replicas: usize,
-    has_idle_replica: impl FnOnce() -> bool,
-) -> bool {
-    full_batches > 2 * replicas || was_backed_up && (full_batches > 0 || !has_idle_replica())
-}
-
-/// Like [`share`], but for a stage whose requests have connections.
-///
-/// An upstream that has used its share on all nodes may use those of the others, because they may have no requests.
-pub fn share_of_connections(window: Window, upstreams: usize) -> Window {
-    let upstreams = u32::try_from(upstreams.max(1)).unwrap_or(u32::MAX);
-    Window {
-        replicas: window.replicas.div_ceil(upstreams),
-        limit: window.limit,
-        offer: window.offer,
-    }
-}
-
-/// Like [`share`], but for a stage with jobs. An upstream may give each replica a batch, because it may run all jobs.
-///
-/// `lets_clients_overtake`: adds a credit for clients, and one for the jobs that they have displaced. Each replica then counts
-/// twice, so that clients do not wait upstream. It is not divided, because rounding would hide the proportions of the nodes.
-pub fn share_with_jobs(window: Window, upstreams: usize, lets_clients_overtake: bool) -> Window {
-    let open_replicas = window.replicas.min(window.limit);
-    if open_replicas == 0 {
+/// It gets a credit for clients, and one for the jobs that they have displaced. Each replica counts twice, so that clients
+/// do not wait upstream.
+pub fn for_overtaking_jobs(window: Window) -> Window {
+    if window.replicas == 0 || window.limit == 0 {
         return window;
     }
-    let mut share = share(window, upstreams);
-    share.limit = share.limit.max(open_replicas);
-    if lets_clients_overtake {
-        share.replicas = 2 * window.replicas;
-        share.limit += 2;
+    Window {
+        replicas: 2 * window.replicas,
+        limit: window.limit + 2,
+        ..window
     }
-    share
 }
 
 /// Returns the further credits of a node whose workers have `affinity`.
@@ -149,17 +146,6 @@ pub fn for_affinity(workers: usize, has_batches: bool) -> u32 {
     }
 }
 
-/// Like [`share`], but for workers with `affinity`. The replicas are not divided, because they decide the node's share of
-/// the keys.
-pub fn share_with_affinity(window: Window, upstreams: usize) -> Window {
-    let running = window.replicas.min(window.limit);
-    let upstreams = u32::try_from(upstreams.max(1)).unwrap_or(u32::MAX);
-    Window {
-        limit: running + (window.limit - running).div_ceil(upstreams),
-        ..window
-    }
-}
-
 /// The load of one target, or of all targets together.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Load {
@@ -167,6 +153,8 @@ pub(crate) struct Load {
     pub(crate) replicas: usize,
     /// Number of batches in flight.
     pub(crate) in_flight: usize,
+    /// Maximum number of batches in flight, if no other upstream sent any.
+    pub(crate) limit: usize,
     /// Number of batches that may be sent now.
     pub(crate) credits: usize,
     /// Number of requests that were sent before a replica was free for them.
@@ -203,18 +191,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_of_a_mixed_stage_keep_the_proportions_of_its_nodes() {
-        let window = |replicas, limit| Window {
-            replicas,
-            limit,
-            offer: None,
-        };
-        let shares = [window(1, 1), window(2, 2), window(1, 0), STARTING];
+    fn a_mixed_stage_keeps_the_proportions_of_its_nodes() {
+        let window = crate::dispatcher::tests::window;
+        let nodes = [window(1, 1), window(2, 2), window(1, 0), STARTING];
         assert_eq!(
-            shares.map(|node| share_with_jobs(node, 2, true)),
-            [window(2, 4), window(4, 4), window(1, 0), STARTING]
+            nodes.map(for_overtaking_jobs),
+            [window(2, 3), window(4, 4), window(1, 0), STARTING]
         );
-        assert_eq!(share_with_jobs(window(4, 4), 2, false), window(2, 4));
     }
 
     #[test]
@@ -224,35 +207,52 @@ mod tests {
             (1, 16),
             (10, 16),
             (30, 16),
-            (100, 8),
+            (101, 4),
             (150, 4),
             (399, 2),
             (2_000, 2),
-            (49_000, 2),
-            (50_000, 1),
+            (12_000, 2),
+            (13_000, 1),
             (9_000_000, 1),
         ] {
             assert_eq!(
-                depth(Some(Duration::from_micros(micros)), 0),
+                depth(Some(Duration::from_micros(micros))),
                 expected,
                 "{micros} us"
             );
         }
-        assert_eq!(depth(None, 0), 2);
+        assert_eq!(depth(None), 2);
     }
 
     #[test]
-    fn batches_that_need_longer_to_arrive_than_to_run_are_prefetched_in_larger_numbers() {
-        for (micros, bytes, expected) in [
-            (500, 1000, 2),
-            (500, 1 << 20, 8),
-            (1_000, 1 << 20, 4),
-            (2_000, 1 << 20, 2),
-            (500, 64 << 20, 2),
-            (50_000, 1 << 20, 1),
+    fn a_node_has_further_batches_if_their_transfer_is_a_noticeable_share_of_their_time() {
+        let micros = Duration::from_micros;
+        for (batch, link, bytes, expected) in [
+            (400_000, 200, 1000, 1),
+            (400_000, 30_000, 1000, 2),
+            (2_000_000, 1_000_000, 1 << 20, 2),
+            (500, 1_000, 1 << 20, 4),
+            (20_000, 60_000, 1000, 8),
+            // The link is slower than the replica.
+            (2_000_000, 9_000_000, 1 << 20, 2),
+            (500, 9_000, 16 << 20, 3),
+            (500, 90_000, 64 << 20, 1),
         ] {
-            let time = Some(Duration::from_micros(micros));
-            assert_eq!(depth(time, bytes), expected, "{micros} us, {bytes} bytes");
+            let mut pace = Pace::default();
+            pace.record(micros(batch), micros(link), bytes);
+            assert_eq!(pace.depth(), expected, "{batch} us behind {link} us");
+        }
+    }
+
+    #[test]
+    fn the_depth_of_a_node_does_not_change_with_times_near_a_threshold() {
+        for (first, expected) in [(5, 2), (50, 1)] {
+            let mut pace = Pace::default();
+            pace.record(Duration::from_millis(first), Duration::ZERO, 0);
+            for millis in [11, 15].repeat(100) {
+                pace.record(Duration::from_millis(millis), Duration::ZERO, 0);
+                assert_eq!(pace.depth(), expected);
+            }
         }
     }
 
@@ -261,25 +261,6 @@ mod tests {
         let micros = Duration::from_micros;
         for (time, expected) in [(None, 1_000_000), (Some(80), 2_000), (Some(30_000), 120_000)] {
             assert_eq!(slow_after(time.map(micros)), micros(expected), "{time:?}");
-        }
-    }
-
-    #[test]
-    fn each_upstream_has_an_equal_share_and_at_least_one_credit() {
-        let window = |replicas, limit| Window {
-            replicas,
-            limit,
-            offer: None,
-        };
-        for (all, upstreams, each) in [
-            (window(0, 0), 0, window(0, 0)),
-            (window(2, 4), 0, window(2, 4)),
-            (window(2, 4), 1, window(2, 4)),
-            (window(2, 4), 2, window(1, 2)),
-            (window(2, 4), 3, window(2, 3)),
-            (window(1, 2), 9, window(2, 2)),
-        ] {
-            assert_eq!(share(all, upstreams), each, "{all:?} among {upstreams}");
         }
     }
 

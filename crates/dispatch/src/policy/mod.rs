@@ -7,6 +7,7 @@ pub mod credit;
 pub mod cutoff;
 pub(crate) mod load;
 pub mod parts;
+pub mod places;
 pub mod queue;
 pub mod retry;
 pub mod sharing;

@@ -223,6 +223,8 @@ pub enum FailureCause {
     Link,
     /// The request was rejected before it started.
     Rejected,
+    /// The request has not started, because other upstreams have taken the free places of the node.
+    NoPlace,
 }
 
 /// Why a request returns to its sender.

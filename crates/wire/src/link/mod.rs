@@ -143,6 +143,8 @@ pub enum Disposition {
     Rejected { losses: u8 },
     /// A replica failed while it had the request. `losses` does not include this failure.
     Lost { losses: u8 },
+    /// Another upstream has taken the place. Only sent if the window [is shared](Window::is_shared).
+    NoPlace { losses: u8 },
 }
 
 /// Response to one request of a batch, or one event of its stream.
@@ -165,12 +167,44 @@ pub struct ItemResponse {
 /// A new window replaces the previous one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Window {
-    /// The upstream's share of the ready replicas. Batches beyond this number wait at the node.
+    /// The ready replicas of the node. Batches beyond this number wait at the node.
     pub replicas: u32,
     /// Maximum number of batches in flight. Each of them uses one credit.
     pub limit: u32,
     /// `None` if the node accepts no parts.
     pub offer: Option<Offer>,
+    /// Whether a batch also needs a free place, because several upstreams use these replicas (ADR 96).
+    pub is_shared: bool,
+}
+
+/// The requests that wait at an upstream for a place of a shared window. It replaces those with a lower number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Demand {
+    /// Batches and demands of one process are numbered in the order in which it decides on them.
+    pub number: u64,
+    pub requests: u32,
+    /// The number of the last batch that may still be on its way to the node, or 0.
+    pub last_batch: u64,
+    /// Number of API keys and callers among the requests. If upstreams take turns, each of them counts as one.
+    pub lanes: u32,
+    /// Time for which the oldest request has waited.
+    pub waited: Duration,
+    pub has_only_jobs: bool,
+    /// Whether the node should serve its upstreams in turns, because the age of these requests would starve the others.
+    pub needs_turns: bool,
+    /// Whether the node must respond with a [`Room`], even if it has none.
+    pub needs_answer: bool,
+}
+
+/// The free places of a shared window that one upstream may use. It replaces the previous value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Room {
+    /// Number of requests that would start at once. `None` if the node stops informing this upstream.
+    pub requests: Option<u32>,
+    /// The number of the last batch that the node has counted. Later ones use up `requests`.
+    pub last_batch: u64,
+    /// Whether the upstream must respond with its [`Demand`], because places are or were reserved for it.
+    pub needs_answer: bool,
 }
 
 /// Reason for the end of a link.

@@ -99,6 +99,7 @@ async fn frames_arrive_unchanged_and_in_order(mut pair: Pair) {
             replicas: 1,
             limit: number as u32,
             offer: None,
+            is_shared: false,
         };
         [
             responses(number, payloads(number)),

@@ -296,6 +296,7 @@ impl Drop for BatchPlace {
         if self.worker.used_places() == 0
             && self.worker.batches_aside() == 0
             && self.pool.has_several_upstreams()
+            && !self.pool.shares_places()
         {
             owner.report_idle();
         }

@@ -84,6 +84,10 @@ impl Worker {
             place.record_response(&queued.request, response.status(), started);
             self.adapt_concurrency(&pool, &response, started);
         }
+        // The WebSockets that end first are not like those that use the places.
+        if !pool.has_websockets() && pool.record_pace(started.elapsed(), queued.owner.link_time(), 0) {
+            pool.publish_window();
+        }
         if failure.is_none() {
             pool.record_result(queued.request.stream.has_started());
         }

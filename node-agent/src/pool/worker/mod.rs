@@ -127,7 +127,7 @@ impl Worker {
             ejection: Default::default(),
             used_places: AtomicU32::new(0),
             batches_aside: AtomicU32::new(0),
-            depth: AtomicU32::new(credit::depth(None, 0)),
+            depth: AtomicU32::new(credit::depth(None)),
             slow_at: AtomicU64::new(u64::MAX),
             state: Mutex::new(State {
                 next_number: 0,

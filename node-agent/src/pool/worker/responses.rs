@@ -147,7 +147,7 @@ impl Worker {
         self.state.lock().cutoff.quickest()
     }
 
-    /// Records the end of a batch. `results`: its last results. Returns whether `depth` has changed.
+    /// Records the end of a batch. `results`: its last results. Returns whether the window has changed.
     fn record_end(
         &self,
         state: &mut State,
@@ -174,16 +174,12 @@ impl Worker {
             state.batch_time.observe(worker_time);
         }
         self.start_running(state, now_micros());
-        // A failure of this node ends prefetched requests that must not run again, so their size does not add more.
-        let batch_bytes = results
-            .iter()
-            .map(|(queued, _)| queued.request.payload.len())
-            .sum();
-        let depth = credit::depth(
-            state.batch_time.mean(),
-            if pool.may_retry() { batch_bytes } else { 0 },
-        );
-        self.depth.swap(depth, Ordering::Relaxed) != depth
+        let has_new_pace = results.first().filter(|_| has_run).is_some_and(|(first, _)| {
+            let bytes = results.iter().map(|(queued, _)| queued.request.payload.len());
+            pool.record_pace(worker_time, first.owner.link_time(), bytes.sum())
+        });
+        let depth = credit::depth(state.batch_time.mean());
+        self.depth.swap(depth, Ordering::Relaxed) != depth || has_new_pace
     }
 }
 

@@ -147,7 +147,7 @@ impl Worker {
         // A worker that was closed because of a slow turn is no longer stuck.
         if self.depth() == 0 {
             self.depth
-                .store(credit::depth(state.batch_time.mean(), 0), Ordering::Relaxed);
+                .store(credit::depth(state.batch_time.mean()), Ordering::Relaxed);
             drop(state);
             pool.publish_window();
         }

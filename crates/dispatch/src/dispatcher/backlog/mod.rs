@@ -16,6 +16,7 @@ use super::config::StageConfig;
 use crate::policy::batch::{Limits, QueueView};
 use crate::policy::queue::{Place, Queue};
 use crate::policy::targets::TargetId;
+use crate::policy::targets::rooms::Need;
 use crate::request::Request;
 use crate::request::job_turn::JobTurn;
 use crate::request::origin::Origin;
@@ -23,6 +24,10 @@ use crate::request::origin::Origin;
 /// The pace of an earlier stage during an overload. At exactly the pace of this stage, requests would grow old in all the
 /// queues between them.
 const ARRIVALS_PER_START: usize = 2;
+
+/// If a request has waited for this number of batches, or for a quarter of its time, its queue has a flood. Random arrivals
+/// rarely cause such a wait.
+const FLOOD_BATCHES: u32 = 16;
 
 /// The credit of a batch at the previous stage. Dropping the last reference returns it.
 pub type UpstreamCredit = Arc<dyn Any + Send + Sync>;
@@ -116,6 +121,29 @@ impl Backlog {
             oldest_arrival: self.waiting.oldest().map(|request| request.arrived),
             nearest_deadline: needs_deadline.then(nearest).flatten(),
             batch_time,
+        }
+    }
+
+    /// Describes the requests for nodes that choose among several upstreams.
+    pub(crate) fn need(&self, batch_time: Duration, now: Instant) -> Need {
+        let oldest = self.waiting.oldest();
+        let waited = oldest.map_or(Duration::ZERO, |request| now - request.arrived);
+        let flood_time = batch_time.saturating_mul(FLOOD_BATCHES);
+        let has_flood =
+            oldest.is_some_and(|request| waited > flood_time || waited * 3 > request.deadline - now);
+        let has_only_jobs = self.clients() == 0 && !self.has_returned();
+        // Retries go first, because they have already waited once.
+        let head_start = if self.retries.is_empty() {
+            Duration::ZERO
+        } else {
+            flood_time
+        };
+        Need {
+            requests: self.len(),
+            lanes: self.waiting.client_lanes(),
+            waited: waited.max(head_start),
+            has_only_jobs,
+            needs_turns: !has_only_jobs && (has_flood || self.waiting.has_turns() || self.was_overloaded()),
         }
     }
 

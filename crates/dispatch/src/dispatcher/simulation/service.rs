@@ -9,10 +9,11 @@ use mosec_types::{ErrorCode, StageIndex, StageKey};
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::dispatcher::tests::{DEADLINE, GRACE, KEY, request, spec, window};
+use crate::places::Places;
 use crate::queue::{EXPIRY_CHECK_INTERVAL, Queue, Queued};
 use crate::*;
 
@@ -46,6 +47,9 @@ struct Pool {
     slots: Semaphore,
     begun: Arc<AtomicUsize>,
     next: Option<Arc<Dispatcher>>,
+    /// Set if the window is shared. The ID of an upstream is the number of its host.
+    shared: Option<Mutex<Places>>,
+    rooms: mpsc::UnboundedSender<(usize, Room)>,
 }
 
 struct Item(Request, Arc<dyn BatchOwner>);
@@ -84,20 +88,16 @@ pub(super) fn start(works: &[Work], hosts: usize) -> Arc<Service> {
             ..KEY
         };
         let mut config = StageConfig::of(&spec, key, GRACE).unwrap();
-        let depth = |millis| credit::depth(Some(Duration::from_millis(millis)), 0);
+        let depth = |millis| credit::depth(Some(Duration::from_millis(millis)));
         let (batch, window) = match work {
             Work::Batches(size, millis) => (size, window(1, depth(millis))),
             Work::Varying(millis) => (1, window(1, depth(millis))),
             Work::Concurrent(slots, _) => (1, window(slots, slots)),
             Work::Calls(..) => (1, window(64, 64)),
         };
-        let share = match window.replicas {
-            // An overload soon backs up the queue of each pool.
-            1 if window.limit == 1 && (works.len() == 1 || matches!(works[0], Work::Calls(..))) => {
-                credit::share_if_backed_up(window, hosts)
-            }
-            1 => credit::share(window, hosts),
-            _ => credit::share_of_connections(window, hosts),
+        let window = Window {
+            is_shared: hosts > 1 && window.limit == window.replicas,
+            ..window
         };
         config.limits.max_requests = batch as usize;
         config.limits.max_wait = Duration::from_millis(10);
@@ -106,6 +106,7 @@ pub(super) fn start(works: &[Work], hosts: usize) -> Arc<Service> {
             .collect();
         begun = Arc::default();
         for host in 0..hosts {
+            let (rooms, reports) = mpsc::unbounded_channel();
             let pool = Arc::new(Pool {
                 config: config.clone(),
                 work,
@@ -115,11 +116,19 @@ pub(super) fn start(works: &[Work], hosts: usize) -> Arc<Service> {
                 slots: Semaphore::new(window.replicas as usize),
                 begun: Arc::clone(&begun),
                 next: next.get(host).cloned(),
+                shared: window.is_shared.then(|| Mutex::new(Places::new(batch as usize))),
+                rooms,
             });
             tokio::spawn(remove_expired(Arc::downgrade(&pool)));
+            let id = TargetId::new();
+            tokio::spawn(report_rooms(
+                reports,
+                id,
+                dispatchers.iter().map(Arc::downgrade).collect(),
+            ));
             for (sender, dispatcher) in dispatchers.iter().enumerate() {
-                let target: Arc<dyn Target> = Arc::new(PoolTarget(pool.clone(), sender == host));
-                dispatcher.set_target(TargetId::new(), &target, share);
+                let target: Arc<dyn Target> = Arc::new(PoolTarget(pool.clone(), sender == host, sender));
+                dispatcher.set_target(id, &target, window);
             }
         }
         next = dispatchers;
@@ -130,11 +139,33 @@ pub(super) fn start(works: &[Work], hosts: usize) -> Arc<Service> {
     })
 }
 
-/// Gateways prefer their own host too, so that no choice is random.
-struct PoolTarget(Arc<Pool>, bool);
+async fn report_rooms(
+    mut reports: mpsc::UnboundedReceiver<(usize, Room)>,
+    id: TargetId,
+    upstreams: Vec<std::sync::Weak<Dispatcher>>,
+) {
+    while let Some((host, room)) = reports.recv().await {
+        upstreams[host]
+            .upgrade()
+            .inspect(|dispatcher| dispatcher.set_room(id, room));
+    }
+}
+
+/// A pool, whether it is local, and the host of the sender. Gateways prefer their own host too, so that few choices are random.
+struct PoolTarget(Arc<Pool>, bool, usize);
 
 impl Target for PoolTarget {
-    fn send(&self, batch: DispatchedBatch) {
+    fn send(&self, mut batch: DispatchedBatch) {
+        if let Some(places) = &self.0.shared {
+            let (size, free) = (batch.requests.len(), self.0.free_room());
+            let placed = places.lock().record_batch(Some(self.2), batch.number, size, free);
+            if placed < size {
+                let unplaced = batch.requests.split_off(placed);
+                batch
+                    .owner
+                    .return_requests(unplaced, retry::FailureCause::NoPlace);
+            }
+        }
         for request in batch.requests {
             self.0
                 .queue
@@ -145,6 +176,12 @@ impl Target for PoolTarget {
             .queue
             .lock()
             .take_turns_beyond(self.0.config.limits.max_requests);
+        self.0.send_queue();
+    }
+
+    fn report_demand(&self, _: StageKey, demand: Demand) {
+        let places = self.0.shared.as_ref().unwrap();
+        places.lock().record_demand(Some(self.2), demand, Instant::now());
         self.0.send_queue();
     }
 
@@ -166,10 +203,22 @@ async fn remove_expired(pool: std::sync::Weak<Pool>) {
 }
 
 impl Pool {
+    fn free_room(&self) -> usize {
+        let room = self.places.available_permits() * self.config.limits.max_requests;
+        room.saturating_sub(self.queue.lock().len())
+    }
+
     fn send_queue(self: &Arc<Self>) {
         let limits = self.config.limits;
         let take = || {
             let mut queue = self.queue.lock();
+            let expects_requests = self
+                .shared
+                .as_ref()
+                .is_some_and(|it| it.lock().expects_requests());
+            if expects_requests && queue.len() < limits.max_requests {
+                return None;
+            }
             let (place, now) = (self.places.try_acquire().ok()?, Instant::now());
             if let Some(min_time) = self.cutoff.lock().min_time(now) {
                 for item in queue.extract(|it| cutoff::is_too_late(it.0.deadline - now, DEADLINE, min_time)) {
@@ -185,6 +234,14 @@ impl Pool {
         };
         while let Some(batch) = take() {
             tokio::spawn(self.clone().run(batch));
+        }
+        if let Some(places) = &self.shared {
+            let free = self.free_room();
+            places
+                .lock()
+                .share(free, false, Duration::ZERO, Instant::now(), |host, room| {
+                    let _ = self.rooms.send((host.unwrap(), room));
+                });
         }
     }
 

@@ -81,6 +81,8 @@ pub struct Queue<T> {
     min_round: u64,
     follows_jobs: bool,
     job_share: JobShare,
+    /// Whether jobs wait for this stage at an upstream. They have the same share as jobs in this queue.
+    pub has_jobs_upstream: bool,
     /// Whether lanes take turns. This lasts until the queue is empty.
     has_turns: bool,
     /// When the queue was last empty.
@@ -117,6 +119,7 @@ impl<T> Default for Queue<T> {
             min_round: 0,
             follows_jobs: false,
             job_share: JobShare::default(),
+            has_jobs_upstream: false,
             has_turns: false,
             busy_since: None,
             batches: 0,
@@ -144,6 +147,24 @@ impl<T: Queued> Queue<T> {
     /// Returns whether the last batch had jobs.
     pub fn follows_jobs(&self) -> bool {
         self.follows_jobs
+    }
+
+    /// Returns the number of lanes in which clients wait.
+    pub(crate) fn client_lanes(&self) -> usize {
+        self.lanes
+            .iter()
+            .filter(|lane| !lane.source.is_job && lane.len > 0)
+            .count()
+    }
+
+    /// Returns whether the lanes take turns.
+    pub(crate) fn has_turns(&self) -> bool {
+        self.has_turns
+    }
+
+    /// Returns whether jobs go next, however many clients wait.
+    pub fn is_job_share_due(&self) -> bool {
+        self.job_share.is_due()
     }
 
     /// Returns a guard if the last batch was a turn of jobs. The caller keeps it until that batch has ended.
@@ -308,7 +329,8 @@ impl<T: Queued> Queue<T> {
         self.batches += 1;
         self.batch_size = self.batch_size.max(limits.max_requests);
         self.follows_jobs = has_jobs;
-        self.job_share.record_batch(has_jobs, self.jobs > 0, now);
+        self.job_share
+            .record_batch(has_jobs, self.jobs > 0 || self.has_jobs_upstream, now);
         batch
     }
 

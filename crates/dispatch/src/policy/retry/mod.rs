@@ -129,7 +129,7 @@ impl RetryPolicy {
     fn permits_retry(&self, cause: FailureCause, route: RouteIndex) -> bool {
         let is_once_later = || self.once_later.get(usize::from(route.0)) == Some(&true);
         match cause {
-            FailureCause::Rejected => true,
+            FailureCause::Rejected | FailureCause::NoPlace => true,
             FailureCause::Worker => self.delivery == Delivery::Retry,
             FailureCause::Link => self.delivery == Delivery::Retry && !is_once_later(),
         }
@@ -154,7 +154,7 @@ pub fn decide(
     policy: &RetryPolicy,
     now: Instant,
 ) -> RetryDecision {
-    if cause != FailureCause::Rejected {
+    if matches!(cause, FailureCause::Worker | FailureCause::Link) {
         request.losses = request.losses.saturating_add(1);
     }
     match final_error(request, cause, policy, now) {
@@ -180,8 +180,8 @@ fn final_error(
     // The client has received parts of the response, and another attempt would repeat them.
     let has_started = request.stream.has_started();
     let code = match cause {
-        FailureCause::Rejected if !has_started => return None,
-        FailureCause::Rejected | FailureCause::Worker => ErrorCode::WorkerCrashed,
+        FailureCause::Rejected | FailureCause::NoPlace if !has_started => return None,
+        FailureCause::Rejected | FailureCause::NoPlace | FailureCause::Worker => ErrorCode::WorkerCrashed,
         FailureCause::Link => ErrorCode::ReplicaLost,
     };
     let was_last_attempt = has_started || u32::from(request.losses) >= policy.attempts;

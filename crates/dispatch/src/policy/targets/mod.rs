@@ -1,9 +1,10 @@
 //! Hot path. The targets of one dispatcher, and the choice between them. Callers pass the time and the random numbers.
 //!
 //! Each operation takes the same time for any number of targets, except for the choice by affinity and the search for an
-//! open or starting window, or for an offer.
+//! open or starting window, for an offer, or for a target to ask.
 
 mod offers;
+pub(crate) mod rooms;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,6 +14,7 @@ use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
 use self::offers::{OfferKey, Parts};
+use self::rooms::{Demands, KnownRoom};
 use crate::policy::affinity::{self, Candidate};
 use crate::policy::batch::Availability;
 use crate::policy::credit::{INVITATION, Load, STARTING};
@@ -32,9 +34,9 @@ impl TargetId {
 /// How soon a target would start another batch, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Rank {
-    /// The target has reported an idle replica after the last batch was sent to it.
+    /// The target has reported an idle replica after the last batch was sent to it, or room while it has no such batch.
     ReportedIdle,
-    /// It has fewer batches of this dispatcher than replicas. Other upstreams may use the rest.
+    /// It has room, or fewer batches of this dispatcher than replicas.
     MaybeIdle,
     /// The batch would wait behind another one of this dispatcher.
     Busy,
@@ -62,6 +64,8 @@ pub(crate) struct Targets<T> {
     /// Targets that get no batches until a certain time, in the order in which they were paused.
     paused: VecDeque<(Instant, TargetId)>,
     total: Load,
+    demands: Demands,
+    batch_size: usize,
 }
 
 struct Entry<T> {
@@ -70,6 +74,8 @@ struct Entry<T> {
     /// Number of requests of each batch in flight, oldest first.
     batch_sizes: VecDeque<usize>,
     parts: Parts,
+    known: KnownRoom,
+    batch_size: usize,
     paused_until: Option<Instant>,
     has_reported_idle: bool,
     /// Rank and index in [`Targets::available`].
@@ -89,16 +95,31 @@ impl<T> Entry<T> {
         } else {
             0
         };
+        let credits = match self.room() {
+            // The node may have joined small batches, so that each request has a credit of its own.
+            Some(room) => (limit * self.batch_size)
+                .saturating_sub(in_flight)
+                .min(room.div_ceil(self.batch_size)),
+            None => limit.saturating_sub(in_flight),
+        };
         Load {
             replicas,
             in_flight,
-            credits: limit.saturating_sub(in_flight),
+            limit,
+            credits,
             sent_ahead: self
                 .batch_sizes
                 .iter()
                 .skip(replicas.saturating_sub(self.parts.batches))
                 .sum(),
         }
+    }
+
+    /// Returns how many further requests the replicas would start at once, if no other upstream used them.
+    fn unused_by_own_batches(&self) -> usize {
+        let replicas = self.window.replicas.min(self.window.limit) as usize;
+        let batches = replicas.saturating_sub(self.batch_sizes.len());
+        (batches * self.batch_size).saturating_sub(self.parts.requests)
     }
 
     fn is_open(&self) -> bool {
@@ -115,6 +136,8 @@ impl<T> Entry<T> {
         } = self.load();
         match credits {
             0 => None,
+            _ if in_flight == 0 && self.is_room_known() => Some(Rank::ReportedIdle),
+            _ if self.window.is_shared => Some(Rank::MaybeIdle),
             _ if in_flight >= replicas => Some(Rank::Busy),
             _ if self.has_reported_idle => Some(Rank::ReportedIdle),
             _ => Some(Rank::MaybeIdle),
@@ -130,6 +153,12 @@ impl<T> Entry<T> {
 
 impl<T> Default for Targets<T> {
     fn default() -> Self {
+        Self::new(1)
+    }
+}
+
+impl<T> Targets<T> {
+    pub(crate) fn new(batch_size: usize) -> Self {
         Self {
             entries: FxHashMap::default(),
             available: Default::default(),
@@ -138,6 +167,8 @@ impl<T> Default for Targets<T> {
             offers: BTreeSet::new(),
             paused: VecDeque::new(),
             total: Load::default(),
+            demands: Demands::default(),
+            batch_size,
         }
     }
 }
@@ -155,6 +186,8 @@ impl<T: Clone> Targets<T> {
             window: Window::default(),
             batch_sizes: VecDeque::new(),
             parts: Parts::default(),
+            known: KnownRoom::default(),
+            batch_size: self.batch_size,
             paused_until: None,
             has_reported_idle: false,
             position: None,
@@ -168,6 +201,7 @@ impl<T: Clone> Targets<T> {
             self.inviting.remove(&id);
         }
         self.change(id, |entry| entry.window = window);
+        self.follow_window(id);
     }
 
     /// Removes a target with its batches.
@@ -177,6 +211,7 @@ impl<T: Clone> Targets<T> {
             entry.batch_sizes.clear();
             entry.parts.batches = 0;
         });
+        self.follow_window(id);
         self.offers.retain(|&(.., other)| other != id);
         self.entries.remove(&id);
         self.inviting.remove(&id);
@@ -186,6 +221,7 @@ impl<T: Clone> Targets<T> {
     /// Sends no further batches to a target.
     pub(crate) fn close(&mut self, id: TargetId) {
         self.change(id, |entry| entry.window = Window::default());
+        self.follow_window(id);
     }
 
     /// Sends no batches to a target until `until`. All pauses must have the same length.
@@ -302,7 +338,12 @@ impl<T: Clone> Targets<T> {
             let candidate = Candidate {
                 name: name_of(&entry.target),
                 requests: load.in_flight,
-                capacity: load.replicas.min(load.in_flight + load.credits),
+                // Keys would move if the capacity followed the room.
+                capacity: load.replicas.min(if load.credits > 0 {
+                    load.limit
+                } else {
+                    load.in_flight
+                }),
             };
             (id, candidate)
         });
@@ -383,6 +424,7 @@ impl<T: Clone> Targets<T> {
         self.total = Load {
             replicas: total.replicas - before.replicas + after.replicas,
             in_flight: total.in_flight - before.in_flight + after.in_flight,
+            limit: total.limit - before.limit + after.limit,
             credits: total.credits - before.credits + after.credits,
             sent_ahead: total.sent_ahead - before.sent_ahead + after.sent_ahead,
         };

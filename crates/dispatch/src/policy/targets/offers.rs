@@ -13,7 +13,7 @@ pub(super) type OfferKey = (Offer, u32, TargetId);
 #[derive(Default)]
 pub(super) struct Parts {
     key: Option<OfferKey>,
-    requests: usize,
+    pub(super) requests: usize,
     /// Number of batches that the requests would fill. Each uses a credit.
     pub(super) batches: usize,
     /// Whether the target has returned a part since its last window or batch.
@@ -25,6 +25,7 @@ pub(crate) struct PartTarget {
     pub(crate) id: TargetId,
     /// Maximum number of requests in the part.
     pub(crate) room: usize,
+    /// Whether the part may have to move to another node. A node with a shared window only accepts it if it has room.
     pub(crate) has_other_nodes: bool,
 }
 
@@ -56,15 +57,16 @@ impl<T: Clone> Targets<T> {
     }
 
     /// Picks the first target with an idle worker, or the only target. As for batches, one that waits for a trial
-    /// comes first, and then the local one.
+    /// comes first, then the local one, and then one that fills a batch.
     ///
     /// `only_completes`: whether the part must fit into a credit that earlier parts already use.
-    pub(crate) fn pick_for_part(&self, batch_size: usize, only_completes: bool) -> Option<PartTarget> {
+    pub(crate) fn pick_for_part(&self, only_completes: bool) -> Option<PartTarget> {
         let check = |id| {
             let entry = self.entries.get(&id)?;
-            let has_other_nodes = self.total.replicas > entry.window.replicas as usize;
+            let has_other_nodes =
+                !entry.window.is_shared && self.total.replicas > entry.window.replicas as usize;
             let is_open = entry.window.offer? != Offer::Busy || !has_other_nodes;
-            let room = entry.room(batch_size, only_completes);
+            let room = entry.room_for_part(only_completes);
             (is_open && room > 0).then_some(PartTarget {
                 id,
                 room,
@@ -80,29 +82,39 @@ impl<T: Clone> Targets<T> {
         }
         let offers = self.offers.iter().enumerate();
         let offers = offers.take_while(|&(index, &(offer, ..))| index == 0 || offer != Offer::Busy);
+        let offers = offers.map(|(_, &(.., id))| id);
+        let is_filling = |id: &TargetId| {
+            self.room(*id)
+                .is_some_and(|room| !room.is_multiple_of(self.batch_size))
+        };
+        let filling = self
+            .has_shared()
+            .then(|| offers.clone().find(is_filling))
+            .flatten();
         (self.inviting.iter().copied())
             .chain(self.local)
-            .chain(offers.map(|(_, &(.., id))| id))
+            .chain(filling)
+            .chain(offers)
             .find_map(check)
     }
 
     /// Records that a part is sent to a target. Returns the number of requests in all of its parts.
-    pub(crate) fn start_part(&mut self, id: TargetId, requests: usize, batch_size: usize) -> usize {
+    pub(crate) fn start_part(&mut self, id: TargetId, requests: usize) -> usize {
         let mut unfinished = 0;
         self.inviting.remove(&id);
         self.change(id, |entry| {
             entry.parts.requests += requests;
-            entry.parts.batches = entry.parts.requests.div_ceil(batch_size);
+            entry.parts.batches = entry.parts.requests.div_ceil(entry.batch_size);
             entry.has_reported_idle = false;
             unfinished = entry.parts.requests;
         });
         unfinished
     }
 
-    pub(crate) fn finish_part(&mut self, id: TargetId, requests: usize, batch_size: usize) {
+    pub(crate) fn finish_part(&mut self, id: TargetId, requests: usize) {
         self.change(id, |entry| {
             entry.parts.requests = entry.parts.requests.saturating_sub(requests);
-            entry.parts.batches = entry.parts.requests.div_ceil(batch_size);
+            entry.parts.batches = entry.parts.requests.div_ceil(entry.batch_size);
         });
     }
 
@@ -114,21 +126,21 @@ impl<T: Clone> Targets<T> {
 
 impl<T> Entry<T> {
     /// Returns how many requests the target may get in parts. Only whole batches use the credits for prefetching.
-    fn room(&self, batch_size: usize, only_completes: bool) -> usize {
+    fn room_for_part(&self, only_completes: bool) -> usize {
         // Whole batches take earlier parts along. Further parts would only split them.
         let has_whole_batches = only_completes && !self.batch_sizes.is_empty();
         if has_whole_batches || self.parts.was_returned || self.paused_until.is_some() {
             return 0;
         }
-        let credits = self.window.replicas.min(self.window.limit) as usize;
-        let credits = credits.saturating_sub(self.batch_sizes.len());
-        let batches = if only_completes {
-            credits.min(self.parts.batches)
-        } else {
-            credits
+        let room = match self.room() {
+            Some(_) if self.load().credits == 0 => 0,
+            Some(room) => room.min(self.batch_size),
+            None => self.unused_by_own_batches(),
         };
-        batches
-            .saturating_mul(batch_size)
-            .saturating_sub(self.parts.requests)
+        if only_completes {
+            room.min(self.parts.batches * self.batch_size - self.parts.requests)
+        } else {
+            room
+        }
     }
 }

@@ -113,10 +113,10 @@ fn simulate(gateways: usize, choice: Choice, load: LoadAt) -> Report {
     let mut rng = StdRng::seed_from_u64(1);
     let window = Window {
         replicas: 1,
-        limit: credit::depth(Some(BATCH_TIME), 0),
+        limit: credit::depth(Some(BATCH_TIME)),
         offer: None,
+        is_shared: false,
     };
-    let window = credit::share(window, gateways);
     let ids: Vec<_> = (0..NODES as u64).map(TargetId).collect();
     let gateways = (0..gateways).map(|_| {
         let mut targets = Targets::default();
@@ -326,6 +326,7 @@ fn cost_of_a_choice() {
             replicas: 2,
             limit: 4,
             offer: None,
+            is_shared: false,
         };
         (0..nodes).for_each(|id| targets.set(TargetId(id), (), false, window));
         let mut rng = StdRng::seed_from_u64(1);

@@ -25,6 +25,7 @@ fn targets<const N: usize>(loads: [(TargetId, u32, u32, usize); N]) -> Targets<(
                 replicas,
                 limit,
                 offer: None,
+                is_shared: false,
             },
         );
         (0..in_flight).for_each(|_| targets.start_batch(id, 1));
@@ -105,7 +106,7 @@ fn an_inviting_target_gets_one_batch_before_the_local_one() {
 
 #[test]
 fn an_inviting_target_gets_one_part_before_the_local_one() {
-    let mut targets = Targets::default();
+    let mut targets = Targets::new(4);
     let offering = Window {
         offer: Some(mosec_wire::Offer::Open),
         ..window(1, 2)
@@ -114,11 +115,11 @@ fn an_inviting_target_gets_one_part_before_the_local_one() {
     targets.set(B, (), false, INVITATION);
     // Without an offer, it gets a whole batch.
     targets.set(B, (), false, window(1, 2));
-    assert!(targets.pick_for_part(4, false).is_none());
+    assert!(targets.pick_for_part(false).is_none());
     targets.set(B, (), false, offering);
     for expected in [B, A] {
-        assert_eq!(targets.pick_for_part(4, false).map(|it| it.id), Some(expected));
-        targets.start_part(expected, 1, 4);
+        assert_eq!(targets.pick_for_part(false).map(|it| it.id), Some(expected));
+        targets.start_part(expected, 1);
     }
 }
 
@@ -172,7 +173,7 @@ enum Change {
 
 fn change() -> impl Strategy<Value = Change> {
     prop_oneof![
-        3 => (0u32..4, 0u32..6).prop_map(|(replicas, limit)| Change::Set(Window { replicas, limit, offer: None })),
+        3 => (0u32..4, 0u32..6).prop_map(|(replicas, limit)| Change::Set(Window { replicas, limit, offer: None, is_shared: false })),
         1 => Just(Change::Remove),
         1 => Just(Change::Close),
         6 => (1usize..5).prop_map(Change::Start),
@@ -223,6 +224,7 @@ proptest! {
             let expected = Load {
                 replicas: sum(|load| load.replicas),
                 in_flight: sum(|load| load.in_flight),
+                limit: sum(|load| load.limit),
                 credits: sum(|load| load.credits),
                 sent_ahead: sum(|load| load.sent_ahead),
             };

@@ -7,8 +7,8 @@
 //! | 5 | 1 | kind | all |
 //! | 6 | 2 | number of items | `Batch`, `Responses`, `Cancel` |
 //! | 8 | 8 | number of the batch | `Batch`, `Responses`, `Cancel`, `Credit` |
-//! | 16 | 8 | revision | `Batch`, `Window`, `Idle` |
-//! | 24 | 2 | stage | `Batch`, `Window`, `Idle` |
+//! | 16 | 8 | revision | `Batch`, `Window`, `Idle`, `Demand`, `Room` |
+//! | 24 | 2 | stage | `Batch`, `Window`, `Idle`, `Demand`, `Room` |
 //! | 26 | 2 | part or offer (`extension.rs`), 0 with the ALPN name `mosec/1` | `Batch`, `Window` |
 //! | 28 | 4 | bytes of the body | all |
 //!
@@ -21,6 +21,7 @@
 //! | `Cancel` | the position of each request in its batch (4 bytes) |
 //! | `Hello` | incarnation (8 bytes), name of the node |
 //! | `Window` | replicas (4 bytes), limit (4 bytes) |
+//! | `Demand`, `Room` | see `places.rs`; only with the ALPN name `mosec/3` |
 //! | `Credit`, `Idle`, `Drain`, `Heartbeat` | empty |
 //!
 //! The decoder trusts no length: it compares each one with the available bytes before it allocates memory. Payloads are
@@ -32,6 +33,7 @@
 
 mod extension;
 mod fields;
+mod places;
 #[cfg(test)]
 mod tests;
 
@@ -49,7 +51,8 @@ use mosec_types::{
 
 pub use self::fields::FrameBuffer;
 use self::fields::{Fields, Payloads};
-use crate::link::{AffinityKey, Batch, Disposition, Item, ItemResponse, Payload, Window};
+use self::places::{DEMAND_BYTES, ROOM_BYTES};
+use crate::link::{AffinityKey, Batch, Demand, Disposition, Item, ItemResponse, Payload, Room, Window};
 
 /// Bytes of a header.
 pub const HEADER_BYTES: usize = 32;
@@ -122,10 +125,12 @@ pub enum Kind {
     Drain = 18,
     Heartbeat = 19,
     Idle = 20,
+    Demand = 21,
+    Room = 22,
 }
 
 impl Kind {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 11] = [
         Self::Batch,
         Self::Responses,
         Self::Credit,
@@ -135,6 +140,8 @@ impl Kind {
         Self::Drain,
         Self::Heartbeat,
         Self::Idle,
+        Self::Demand,
+        Self::Room,
     ];
 
     fn has_items(self) -> bool {
@@ -146,7 +153,10 @@ impl Kind {
     }
 
     fn has_stage(self) -> bool {
-        matches!(self, Self::Batch | Self::Window | Self::Idle)
+        matches!(
+            self,
+            Self::Batch | Self::Window | Self::Idle | Self::Demand | Self::Room
+        )
     }
 }
 
@@ -172,6 +182,10 @@ pub enum Frame {
     /// Agent to upstream: a replica of the stage has become idle. The agent tells only one upstream, because the
     /// replica needs only one batch.
     Idle { stage: StageKey },
+    /// Upstream to agent: the requests that wait for a place.
+    Demand { stage: StageKey, demand: Demand },
+    /// Agent to upstream: the free places that it may use.
+    Room { stage: StageKey, room: Room },
     /// Agent to upstream: the agent stops. It finishes the batches that it has, and then closes the link.
     Drain,
     /// Agent to upstream: sent if there is nothing else to send, so that the upstream detects a frozen agent.
@@ -188,6 +202,8 @@ impl Frame {
             Self::Hello { .. } => Kind::Hello,
             Self::Window { .. } => Kind::Window,
             Self::Idle { .. } => Kind::Idle,
+            Self::Demand { .. } => Kind::Demand,
+            Self::Room { .. } => Kind::Room,
             Self::Drain => Kind::Drain,
             Self::Heartbeat => Kind::Heartbeat,
         }
@@ -218,6 +234,8 @@ impl Frame {
             }
             Self::Hello { node, .. } => return Ok(8 + node.as_str().len()),
             Self::Window { .. } => return Ok(WINDOW_BYTES),
+            Self::Demand { .. } => return Ok(DEMAND_BYTES),
+            Self::Room { .. } => return Ok(ROOM_BYTES),
             Self::Credit { .. } | Self::Idle { .. } | Self::Drain | Self::Heartbeat => return Ok(0),
         };
         match items {
@@ -239,7 +257,10 @@ impl Frame {
             Self::Cancel { batch, items } => (items.len(), *batch, unused_stage),
             Self::Responses { batch, responses } => (responses.len(), *batch, unused_stage),
             Self::Credit { batch } => (0, *batch, unused_stage),
-            Self::Window { stage, .. } | Self::Idle { stage } => (0, 0, *stage),
+            Self::Window { stage, .. }
+            | Self::Idle { stage }
+            | Self::Demand { stage, .. }
+            | Self::Room { stage, .. } => (0, 0, *stage),
             Self::Hello { .. } | Self::Drain | Self::Heartbeat => (0, 0, unused_stage),
         };
         buffer.put(&MAGIC);
@@ -262,6 +283,8 @@ impl Frame {
                 buffer.put(&window.replicas.to_le_bytes());
                 buffer.put(&window.limit.to_le_bytes());
             }
+            Self::Demand { demand, .. } => places::encode_demand(demand, buffer),
+            Self::Room { room, .. } => places::encode_room(room, buffer),
             Self::Credit { .. } | Self::Idle { .. } | Self::Drain | Self::Heartbeat => {}
         }
     }
@@ -293,6 +316,7 @@ fn encode_responses(responses: &[ItemResponse], buffer: &mut FrameBuffer) {
             Disposition::Final => (0, 0),
             Disposition::Rejected { losses } => (1, losses),
             Disposition::Lost { losses } => (2, losses),
+            Disposition::NoPlace { losses } => (3, losses),
         };
         buffer.put(&response.item.to_le_bytes());
         buffer.put(&(response.payload.len() as u32).to_le_bytes());
@@ -362,6 +386,8 @@ impl Header {
             Kind::Cancel => (items * POSITION_BYTES, items * POSITION_BYTES),
             Kind::Hello => (8 + 1, 8 + MAX_NAME_BYTES),
             Kind::Window => (WINDOW_BYTES, WINDOW_BYTES),
+            Kind::Demand => (DEMAND_BYTES, DEMAND_BYTES),
+            Kind::Room => (ROOM_BYTES, ROOM_BYTES),
             Kind::Credit | Kind::Idle | Kind::Drain | Kind::Heartbeat => (0, 0),
         };
         if body_bytes < min {
@@ -435,9 +461,18 @@ impl Header {
                     replicas: fields.u32()?,
                     limit: fields.u32()?,
                     offer: extension::offer(self.extension),
+                    is_shared: extension::is_shared(self.extension),
                 },
             },
             Kind::Idle => Frame::Idle { stage: self.stage },
+            Kind::Demand => Frame::Demand {
+                stage: self.stage,
+                demand: places::decode_demand(fields)?,
+            },
+            Kind::Room => Frame::Room {
+                stage: self.stage,
+                room: places::decode_room(fields)?,
+            },
             Kind::Drain => Frame::Drain,
             Kind::Heartbeat => Frame::Heartbeat,
         })
@@ -500,6 +535,7 @@ fn decode_responses(count: usize, body: &Bytes) -> Result<Vec<ItemResponse>, Fra
             [0, 0, 0] => Disposition::Final,
             [1, losses, 0] => Disposition::Rejected { losses },
             [2, losses, 0] => Disposition::Lost { losses },
+            [3, losses, 0] => Disposition::NoPlace { losses },
             _ => return Err(FrameError::InvalidField),
         };
         responses.push(ItemResponse {

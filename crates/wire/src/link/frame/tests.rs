@@ -45,6 +45,7 @@ fn disposition() -> impl Strategy<Value = Disposition> {
         Just(Disposition::Final),
         any::<u8>().prop_map(|losses| Disposition::Rejected { losses }),
         any::<u8>().prop_map(|losses| Disposition::Lost { losses }),
+        any::<u8>().prop_map(|losses| Disposition::NoPlace { losses }),
     ]
 }
 
@@ -97,10 +98,36 @@ fn frame() -> impl Strategy<Value = Frame> {
                 replicas,
                 limit,
                 offer,
+                is_shared: limit % 2 == 0,
             },
         }
     });
     let idle = stage().prop_map(|stage| Frame::Idle { stage });
+    let demand = (stage(), any::<([u64; 3], [u32; 2], [bool; 3])>()).prop_map(|(stage, fields)| {
+        let ([number, last_batch, micros], [requests, lanes], [has_only_jobs, needs_turns, needs_answer]) =
+            fields;
+        let waited = Duration::from_micros(micros);
+        let demand = Demand {
+            number,
+            requests,
+            lanes,
+            last_batch,
+            waited,
+            has_only_jobs,
+            needs_turns,
+            needs_answer,
+        };
+        Frame::Demand { stage, demand }
+    });
+    let room = (stage(), any::<(Option<u32>, u64, bool)>()).prop_map(|(stage, fields)| {
+        let (requests, last_batch, needs_answer) = fields;
+        let room = Room {
+            requests,
+            last_batch,
+            needs_answer,
+        };
+        Frame::Room { stage, room }
+    });
     prop_oneof![
         4 => batch,
         4 => responses,
@@ -109,6 +136,8 @@ fn frame() -> impl Strategy<Value = Frame> {
         1 => hello,
         1 => window,
         1 => idle,
+        1 => demand,
+        1 => room,
         1 => select(vec![Frame::Drain, Frame::Heartbeat]),
     ]
 }

@@ -22,8 +22,12 @@ use crate::tls::{self, Identity, LiveIdentity, Role};
 /// Name of the protocol for TLS. It does not depend on the version of the frames, so that peers with different versions can
 /// connect and report the difference.
 pub const ALPN: &[u8] = b"mosec/1";
-/// Name of the protocol with offers and parts (ADR 68). QUIC connections prefer it to [`ALPN`].
+/// Name of the protocol with offers and parts (ADR 68).
 pub(super) const ALPN_WITH_PARTS: &[u8] = b"mosec/2";
+/// Name of the protocol that also has shared windows (ADR 96).
+pub(super) const ALPN_WITH_PLACES: &[u8] = b"mosec/3";
+/// The protocols of QUIC connections, best first.
+const QUIC_PROTOCOLS: [&[u8]; 3] = [ALPN_WITH_PLACES, ALPN_WITH_PARTS, ALPN];
 
 /// Maximum size of unread data on one stream, and so the memory that a client of an engine uses if it reads slowly. With a
 /// round trip of 0.5 ms, this permits 1 GB/s.
@@ -198,7 +202,7 @@ pub(super) fn server_configs(
     receive_buffer_bytes: usize,
 ) -> Result<PeerConfigs<Arc<quinn::ServerConfig>>, SetupError> {
     let mut tls = tls::server_config(&config.identity, &config.allowed, ALPN)?;
-    tls.alpn_protocols.insert(0, ALPN_WITH_PARTS.to_vec());
+    tls.alpn_protocols = QUIC_PROTOCOLS.map(<[u8]>::to_vec).into();
     let crypto = Arc::new(QuicServerConfig::try_from(tls).map_err(invalid_setting)?);
     Ok(transports(receive_buffer_bytes)?.map(|mut transport| {
         transport.max_concurrent_bidi_streams(VarInt::from_u32(0));
@@ -215,7 +219,7 @@ pub(super) fn client_configs(
     receive_buffer_bytes: usize,
 ) -> Result<PeerConfigs<quinn::ClientConfig>, SetupError> {
     let mut tls = tls::client_config(identity, ALPN)?;
-    tls.alpn_protocols.insert(0, ALPN_WITH_PARTS.to_vec());
+    tls.alpn_protocols = QUIC_PROTOCOLS.map(<[u8]>::to_vec).into();
     let crypto = Arc::new(QuicClientConfig::try_from(tls).map_err(invalid_setting)?);
     Ok(transports(receive_buffer_bytes)?.map(|mut transport| {
         transport.max_concurrent_bidi_streams(VarInt::from_u32(1 + MAX_TUNNELS)); // the common stream and tunnels

@@ -19,10 +19,10 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::close_code::{CloseCode, close, link_error};
-use super::config::{ALPN_WITH_PARTS, MAX_INLINE_BYTES, WRITE_TIMEOUT};
+use super::config::{ALPN_WITH_PARTS, ALPN_WITH_PLACES, MAX_INLINE_BYTES, WRITE_TIMEOUT};
 use super::delivery::DeliveryCheck;
 use super::detour::Detours;
-use super::large_frame::{Arenas, read_only_frame};
+use super::large_frame::{Arenas, TimedFrame, read_only_frame};
 use super::peer_exit;
 use super::reader::{FrameReader, ReadError};
 use super::tcp::{LinkTcp, TcpConnection, TcpReceiver};
@@ -159,11 +159,26 @@ impl FrameSender {
 
     /// Returns whether the peer can decode offers, parts and movable batches. Releases up to 0.2.0 cannot.
     pub fn supports_parts(&self) -> bool {
+        self.has_protocol(&[ALPN_WITH_PARTS, ALPN_WITH_PLACES])
+    }
+
+    /// Returns whether the peer can decode shared windows, and their demands and rooms. Releases up to 0.4.0 cannot.
+    pub fn supports_places(&self) -> bool {
+        self.has_protocol(&[ALPN_WITH_PLACES])
+    }
+
+    fn has_protocol(&self, names: &[&[u8]]) -> bool {
         self.quic.as_ref().is_none_or(|quic| {
             quic.handshake_data()
                 .and_then(|data| data.downcast::<quinn::crypto::rustls::HandshakeData>().ok())
-                .is_some_and(|data| data.protocol.as_deref() == Some(ALPN_WITH_PARTS))
+                .and_then(|data| data.protocol)
+                .is_some_and(|protocol| names.contains(&&protocol[..]))
         })
+    }
+
+    /// Returns the current estimate of the round-trip time. It is zero for a connection in memory.
+    pub fn round_trip(&self) -> Duration {
+        self.quic.as_ref().map_or(Duration::ZERO, quinn::Connection::rtt)
     }
 
     /// Returns whether the link uses only TCP, because UDP does not reach the agent. For a connection, only a detour changes this.
@@ -313,11 +328,12 @@ pub struct FrameReceiver {
     common_stream: FrameReader<Box<dyn AsyncRead + Send + Sync + Unpin>>,
     is_common_stream_finished: bool,
     /// Frames that are arriving on streams of their own.
-    large: FuturesUnordered<BoxFuture<'static, Result<Frame, ReadError>>>,
+    large: FuturesUnordered<BoxFuture<'static, Result<TimedFrame, ReadError>>>,
     tcp: TcpReceiver,
     max_body_bytes: usize,
     quic: Option<quinn::Connection>,
     arena: Option<Arenas>,
+    transfer_time: Duration,
 }
 
 impl FrameReceiver {
@@ -336,6 +352,7 @@ impl FrameReceiver {
     ///
     /// No frame is lost if the future is dropped.
     pub async fn next(&mut self) -> Result<Option<Frame>, LinkError> {
+        self.transfer_time = Duration::ZERO;
         loop {
             if let Some(frame) = self.common_stream.buffered()? {
                 return Ok(Some(frame));
@@ -358,10 +375,21 @@ impl FrameReceiver {
             };
             match result {
                 Ok(None) => {}
-                Ok(Some(frame)) => return Ok(Some(frame)),
+                Ok(Some(timed)) => return Ok(Some(self.record_transfer(timed))),
                 Err(error) => return Err(self.link_error(error)),
             }
         }
+    }
+
+    /// Returns the time between the first and the last byte of the frame that [`FrameReceiver::next`] has just returned. It is
+    /// zero for a small frame.
+    pub fn transfer_time(&self) -> Duration {
+        self.transfer_time
+    }
+
+    fn record_transfer(&mut self, (frame, time): TimedFrame) -> Frame {
+        self.transfer_time = time;
+        frame
     }
 
     /// Returns whether a part of a frame has arrived, but [`FrameReceiver::next`] has not returned the frame yet.
@@ -389,7 +417,8 @@ impl FrameReceiver {
             },
             (frame, _) => frame,
         };
-        frame.transpose().map_err(|error| self.link_error(error))
+        let timed = frame.transpose().map_err(|error| self.link_error(error))?;
+        Ok(timed.map(|timed| self.record_transfer(timed)))
     }
 
     /// Starts to read a large frame from its stream.
@@ -474,6 +503,7 @@ where
             max_body_bytes,
             quic: self.quic.clone(),
             arena: None,
+            transfer_time: Duration::ZERO,
         };
         let writer = Writer {
             stream: self.writer,

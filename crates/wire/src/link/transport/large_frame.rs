@@ -5,11 +5,13 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use mosec_shm_ring::{Arena, Extent, Slice};
 use mosec_types::StageKey;
 use quinn::RecvStream;
+use tokio::time::Instant;
 
 use super::config::MAX_INLINE_BYTES;
 use super::reader::{ReadError, max_growth};
@@ -39,6 +41,9 @@ impl From<Arena> for Arenas {
     }
 }
 
+/// A frame, and the time between its first and its last byte.
+pub(super) type TimedFrame = (Frame, Duration);
+
 /// A stream from which large frames are read.
 pub(super) trait Source: Send {
     /// Passes the next data to `copy`, at most `max_bytes`. Returns its size, which is 0 at the end of the stream.
@@ -64,7 +69,7 @@ pub(super) async fn read_only_frame(
     mut stream: RecvStream,
     max_body_bytes: usize,
     arena: Option<Arenas>,
-) -> Result<Frame, ReadError> {
+) -> Result<TimedFrame, ReadError> {
     let frame = read_frame(&mut stream, max_body_bytes, arena).await?;
     match Source::read(&mut stream, usize::MAX, |_| ()).await? {
         0 => Ok(frame),
@@ -77,20 +82,22 @@ pub(super) async fn read_frame(
     stream: &mut impl Source,
     max_body_bytes: usize,
     arena: Option<Arenas>,
-) -> Result<Frame, ReadError> {
+) -> Result<TimedFrame, ReadError> {
     let mut header = Vec::new();
     read_until(stream, &mut header, HEADER_BYTES).await?;
     let header = header.first_chunk().ok_or(FrameError::Truncated)?;
     let header = Header::decode(header, max_body_bytes)?;
     let arena = arena.filter(|_| header.kind == Kind::Batch);
-    match arena.and_then(|arenas| arenas.select(header.stage)) {
-        Some(arena) => read_batch(stream, &header, &arena).await,
+    let began = Instant::now();
+    let frame = match arena.and_then(|arenas| arenas.select(header.stage)) {
+        Some(arena) => read_batch(stream, &header, &arena).await?,
         None => {
             let mut body = Vec::new();
             read_until(stream, &mut body, header.body_bytes).await?;
-            Ok(header.decode_body(&Bytes::from(body))?)
+            header.decode_body(&Bytes::from(body))?
         }
-    }
+    };
+    Ok((frame, began.elapsed()))
 }
 
 /// Reads the body of a batch.

@@ -31,7 +31,7 @@ use tracing::debug;
 use super::close_code::link_error;
 use super::config::{HANDSHAKE_TIMEOUT, WRITE_TIMEOUT};
 use super::detour::Detours;
-use super::large_frame::{Arenas, Source, read_frame};
+use super::large_frame::{Arenas, Source, TimedFrame, read_frame};
 use super::reader::ReadError;
 use super::tls_stream::{REASON_TIMEOUT, Stream, describe_failure};
 use crate::link::frame::{Frame, FrameBuffer};
@@ -219,7 +219,7 @@ impl TcpConnection {
         has_data: io::Result<bool>,
         max_body_bytes: usize,
         arena: Option<Arenas>,
-    ) -> Result<Option<Frame>, ReadError> {
+    ) -> Result<Option<TimedFrame>, ReadError> {
         let frame = match has_data {
             Ok(true) => read_frame(&mut self, max_body_bytes, arena).await.map(Some),
             Ok(false) => Ok(None),
@@ -259,7 +259,7 @@ impl Source for Arc<TcpConnection> {
 pub(super) struct TcpReceiver {
     pub(super) tcp: Arc<LinkTcp>,
     /// The frame that is arriving.
-    frame: Option<BoxFuture<'static, Result<Option<Frame>, ReadError>>>,
+    frame: Option<BoxFuture<'static, Result<Option<TimedFrame>, ReadError>>>,
 }
 
 impl TcpReceiver {
@@ -285,7 +285,7 @@ impl TcpReceiver {
         &mut self,
         max_body_bytes: usize,
         arena: Option<&Arenas>,
-    ) -> Option<Result<Frame, ReadError>> {
+    ) -> Option<Result<TimedFrame, ReadError>> {
         loop {
             if let Some(frame) = &mut self.frame {
                 let frame = frame.await;
@@ -310,7 +310,7 @@ impl TcpReceiver {
         &mut self,
         max_body_bytes: usize,
         arena: Option<&Arenas>,
-    ) -> Option<Result<Frame, ReadError>> {
+    ) -> Option<Result<TimedFrame, ReadError>> {
         self.tcp.connection.get()?;
         self.next(max_body_bytes, arena).await
     }

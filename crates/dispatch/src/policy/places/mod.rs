@@ -1,0 +1,274 @@
+//! Hot path. Decides which upstream may use the free places of a stage on one node (ADR 96). Pure.
+//!
+//! A *place* is room for one batch or connection at a replica. Places are counted in requests here, so that several upstreams
+//! can fill one batch.
+//!
+//! 1. A free place is reserved for the upstream whose request has waited longest. As in one [queue](crate::queue), clients
+//!    go before jobs, and upstreams take turns if one of them has a flood or calls.
+//! 2. Places that no upstream waits for belong to nobody. Recent upstreams are told how many there are, and the others guess.
+//! 3. Requests that find no place return to their upstream.
+//!
+//! `policy/targets/rooms.rs` has the side of the upstream.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use mosec_wire::{Demand, Room};
+use tokio::time::Instant;
+
+/// Maximum number of upstreams that are told about free places without waiting for one.
+const MAX_INFORMED: usize = 16;
+/// An upstream is informed until the node has received this number of batches from others.
+const MAX_SILENT_BATCHES: u64 = 64;
+/// Minimum result of [`reservation_time`]. An upstream on a busy machine answers within this time.
+const MIN_RESERVATION_TIME: Duration = Duration::from_millis(100);
+
+/// The distance between two turns of a lane. An upstream with several lanes has its turns at a part of this distance.
+const ROUND: u64 = 1 << 16;
+
+/// As in [`BatchOwner::link`](crate::BatchOwner::link).
+pub type UpstreamId = Option<usize>;
+
+/// Returns how long an unused place stays reserved. `link_time`: the usual time to fetch a batch.
+pub fn reservation_time(link_time: Duration) -> Duration {
+    MIN_RESERVATION_TIME + 4 * link_time
+}
+
+/// The upstreams that use the places of one stage on one node.
+#[derive(Debug)]
+pub struct Places {
+    batch_size: usize,
+    /// Those that wait or are informed. The last one to send anything is first.
+    upstreams: Vec<Upstream>,
+    /// Number of batches that have arrived.
+    batches: u64,
+    /// The highest [`Upstream::turn`] that has got a place.
+    last_turn: u64,
+}
+
+#[derive(Debug, Default)]
+struct Upstream {
+    id: UpstreamId,
+    /// Its last demand, without the requests that it has sent since then.
+    demand: Demand,
+    /// When the demand has arrived.
+    demanded_at: Option<Instant>,
+    /// If upstreams take turns, that with the lowest number gets the next place.
+    turn: u64,
+    /// Number of requests for which places are reserved.
+    reserved: usize,
+    /// Set while places are reserved.
+    reserved_until: Option<Instant>,
+    /// The number of its last batch.
+    last_batch: u64,
+    /// [`Places::batches`] at its last message.
+    heard_at: u64,
+    /// The room that it assumes. `None` if it has to be told in any case.
+    told: Option<usize>,
+    /// As in [`Room::needs_answer`].
+    needs_answer: bool,
+}
+
+impl Places {
+    pub fn new(batch_size: usize) -> Self {
+        Self {
+            batch_size,
+            upstreams: Vec::new(),
+            batches: 0,
+            last_turn: 0,
+        }
+    }
+
+    /// Records a batch, and returns for how many of its requests there is room. `free`: the room of the node before it.
+    pub fn record_batch(&mut self, id: UpstreamId, number: u64, requests: usize, free: usize) -> usize {
+        self.batches += 1;
+        let (batch_size, reserved) = (self.batch_size, self.reserved());
+        let upstream = self.hear(id);
+        let room = free.saturating_sub(reserved - upstream.reserved);
+        upstream.last_batch = upstream.last_batch.max(number);
+        upstream.told = upstream
+            .told
+            .and_then(|told| told.checked_sub(requests))
+            .filter(|_| requests <= room);
+        // A large batch may arrive after a later demand, which does not include its requests.
+        if number > upstream.demand.number {
+            upstream.demand.requests = upstream.demand.requests.saturating_sub(to_u32(requests));
+        }
+        upstream.reserved = upstream.reserved.saturating_sub(requests);
+        // It has used a place in time, so the time for its other places starts again.
+        upstream.reserved_until = None;
+        upstream.release_surplus(batch_size);
+        room.min(requests)
+    }
+
+    pub fn record_demand(&mut self, id: UpstreamId, demand: Demand, now: Instant) {
+        let (batch_size, last_turn) = (self.batch_size, self.last_turn);
+        let upstream = self.hear(id);
+        // Threads of the upstream may send their demands in another order.
+        if demand.number > upstream.demand.number {
+            // It cannot save the turns that it did not need.
+            upstream.turn = upstream.turn.max(last_turn);
+            (upstream.demand, upstream.demanded_at) = (demand, Some(now));
+            upstream.release_surplus(batch_size);
+        }
+        upstream.told.take_if(|_| demand.needs_answer);
+    }
+
+    /// Forgets an upstream whose link has ended.
+    pub fn remove(&mut self, id: UpstreamId) {
+        self.upstreams.retain(|upstream| upstream.id != id);
+    }
+
+    /// Ends the reservations that were not used in time. Their upstreams have to ask again.
+    pub fn expire(&mut self, now: Instant) {
+        for upstream in &mut self.upstreams {
+            if upstream.reserved_until.take_if(|until| *until <= now).is_some() {
+                (upstream.reserved, upstream.demand.requests) = (0, 0);
+                upstream.needs_answer = true;
+            }
+        }
+    }
+
+    /// Returns when [`Self::expire`] has to be called next.
+    pub fn next_expiry(&self) -> Option<Instant> {
+        self.upstreams.iter().filter_map(|it| it.reserved_until).min()
+    }
+
+    /// Returns whether requests are on their way, or will be as soon as there is room.
+    pub fn expects_requests(&self) -> bool {
+        let is_expected = |it: &Upstream| it.reserved > 0 || it.demand.requests > 0;
+        self.upstreams.iter().any(is_expected)
+    }
+
+    /// Returns whether an upstream waits that has only jobs.
+    pub fn has_waiting_jobs(&self) -> bool {
+        let has_jobs = |it: &Upstream| it.demand.has_only_jobs && it.demand.requests > 0;
+        self.upstreams.iter().any(has_jobs)
+    }
+
+    /// Hands out the room of the node, and calls `tell` for each upstream that needs to know.
+    ///
+    /// `is_turn_of_jobs`: whether jobs get one place before clients. `link_time`: as in [`reservation_time`].
+    pub fn share(
+        &mut self,
+        free: usize,
+        is_turn_of_jobs: bool,
+        link_time: Duration,
+        now: Instant,
+        mut tell: impl FnMut(UpstreamId, Room),
+    ) {
+        let unreserved = self.reserve(free, is_turn_of_jobs, now);
+        let (batch_size, batches) = (self.batch_size, self.batches);
+        let mut position = 0;
+        self.upstreams.retain_mut(|upstream| {
+            position += 1;
+            if upstream.reserved > 0 {
+                upstream
+                    .reserved_until
+                    .get_or_insert(now + reservation_time(link_time));
+            }
+            let is_recent = position <= MAX_INFORMED && batches - upstream.heard_at < MAX_SILENT_BATCHES;
+            let is_kept = is_recent || upstream.demand.requests > 0 || upstream.reserved > 0;
+            let news = upstream.next_room(unreserved, batch_size);
+            if news.is_some() || !is_kept {
+                let room = Room {
+                    requests: news.filter(|_| is_kept).map(to_u32),
+                    last_batch: upstream.last_batch,
+                    needs_answer: std::mem::take(&mut upstream.needs_answer),
+                };
+                tell(upstream.id, room);
+            }
+            is_kept
+        });
+    }
+
+    /// Reserves one place after the other for the upstreams that wait. Returns the room that is left.
+    fn reserve(&mut self, free: usize, is_turn_of_jobs: bool, now: Instant) -> usize {
+        let mut left = free.saturating_sub(self.reserved());
+        let has_place_for_jobs = |it: &Upstream| it.demand.has_only_jobs && it.reserved > 0;
+        let has_turns = self
+            .upstreams
+            .iter()
+            .any(|it| it.demand.needs_turns && it.demand.requests > 0);
+        while left > 0 {
+            let prefers_jobs = is_turn_of_jobs && !self.upstreams.iter().any(has_place_for_jobs);
+            let waiting = self.upstreams.iter_mut();
+            let waiting = waiting.filter(|it| it.demand.requests as usize > it.reserved);
+            let precedence = |it: &&mut Upstream| {
+                (
+                    it.demand.has_only_jobs != prefers_jobs,
+                    has_turns.then_some(it.turn),
+                    Reverse(it.waited(now)),
+                )
+            };
+            let Some(next) = waiting.min_by_key(precedence) else {
+                break;
+            };
+            // It gets a whole place, because more requests may have arrived since its demand.
+            let requests = left.min(self.batch_size);
+            left -= requests;
+            self.last_turn = self.last_turn.max(next.turn);
+            next.turn = self.last_turn + ROUND / u64::from(next.demand.lanes.max(1));
+            next.reserved += requests;
+            next.needs_answer = true;
+        }
+        left
+    }
+
+    fn reserved(&self) -> usize {
+        self.upstreams.iter().map(|upstream| upstream.reserved).sum()
+    }
+
+    /// Returns an upstream that has sent something.
+    fn hear(&mut self, id: UpstreamId) -> &mut Upstream {
+        let index = self.upstreams.iter().position(|upstream| upstream.id == id);
+        let index = index.unwrap_or_else(|| {
+            self.upstreams.push(Upstream {
+                id,
+                ..Upstream::default()
+            });
+            self.upstreams.len() - 1
+        });
+        self.upstreams[..=index].rotate_right(1);
+        self.upstreams[0].heard_at = self.batches;
+        &mut self.upstreams[0]
+    }
+}
+
+impl Upstream {
+    fn waited(&self, now: Instant) -> Duration {
+        let since_demand = self.demanded_at.map_or(Duration::ZERO, |at| now - at);
+        self.demand.waited.saturating_add(since_demand)
+    }
+
+    /// Ends the reservations that exceed the demand, unless a batch is still on its way.
+    fn release_surplus(&mut self, batch_size: usize) {
+        if self.last_batch >= self.demand.last_batch {
+            let needed = (self.demand.requests as usize).next_multiple_of(batch_size);
+            self.reserved = self.reserved.min(needed);
+        }
+        self.reserved_until.take_if(|_| self.reserved == 0);
+    }
+
+    /// Returns the room to report, or `None` if what the upstream assumes is good enough.
+    ///
+    /// It is good enough if it has no place too many, has at least half of them, and shows whether a batch is being filled.
+    fn next_room(&mut self, unreserved: usize, batch_size: usize) -> Option<usize> {
+        let most = self.reserved + unreserved;
+        // A node with many places holds back a quarter, so that it need not report each one that others take.
+        let room = most - unreserved / batch_size / 4 * batch_size;
+        let is_good_enough = self.told.is_some_and(|told| {
+            told.div_ceil(batch_size) <= most.div_ceil(batch_size)
+                && 2 * told >= room
+                && told.is_multiple_of(batch_size) == room.is_multiple_of(batch_size)
+        });
+        (self.needs_answer || !is_good_enough).then(|| *self.told.insert(room))
+    }
+}
+
+fn to_u32(requests: usize) -> u32 {
+    u32::try_from(requests).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests;

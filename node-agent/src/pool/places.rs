@@ -1,0 +1,195 @@
+//! Hot path. Shares the free places of a pool among its upstreams, as [`mosec_dispatch::places`] decides.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use mosec_dispatch::credit::Pace;
+use mosec_dispatch::places::{self, Places};
+use mosec_dispatch::{Demand, DispatchedBatch, Request, large};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::worker::Worker;
+use super::{Pool, State};
+use crate::outliers::Access;
+
+pub(super) struct SharedPlaces {
+    /// No other lock is taken while this one is held.
+    pace: Mutex<Pace>,
+    /// Whether the pool would share its places if it had several upstreams. It changes only while the pool's state is locked.
+    is_offered: AtomicBool,
+    /// Is locked after the pool's state.
+    line: Mutex<Line>,
+}
+
+struct Line {
+    places: Places,
+    /// Whether a task waits for the end of a reservation.
+    has_timer: bool,
+}
+
+impl SharedPlaces {
+    pub(super) fn new(batch_size: usize) -> Self {
+        let line = Line {
+            places: Places::new(batch_size),
+            has_timer: false,
+        };
+        Self {
+            pace: Mutex::default(),
+            is_offered: AtomicBool::new(false),
+            line: Mutex::new(line),
+        }
+    }
+}
+
+impl Pool {
+    /// Records a finished batch or connection. Returns whether the window has changed.
+    pub(super) fn record_pace(&self, time: Duration, link_time: Duration, bytes: usize) -> bool {
+        // A failure of this node ends prefetched requests that must not run again, so a slow link does not add more.
+        let link_time = if self.may_retry() {
+            link_time
+        } else {
+            Duration::ZERO
+        };
+        let mut pace = self.places.pace.lock();
+        let before = (pace.depth(), pace.needs_prefetching());
+        pace.record(time, link_time, bytes);
+        (pace.depth(), pace.needs_prefetching()) != before
+    }
+
+    /// As in [`Pace::depth`].
+    pub(super) fn depth(&self) -> u32 {
+        self.places.pace.lock().depth()
+    }
+
+    /// Decides whether the window that is published now may be shared.
+    ///
+    /// It is not if requests have to wait at this node: to hide their transfer, to wait for their own worker, or to fill the
+    /// batches of short jobs.
+    pub(super) fn offer_places(&self, replicas: u32) -> bool {
+        let needs_prefetching = self.places.pace.lock().needs_prefetching();
+        let is_offered = replicas > 0 && !needs_prefetching && self.patience.is_none() && !self.is_mixed();
+        self.places.is_offered.store(is_offered, Ordering::Relaxed);
+        is_offered
+    }
+
+    #[inline]
+    pub(super) fn shares_places(&self) -> bool {
+        self.places.is_offered.load(Ordering::Relaxed) && self.windows.is_shared(self.stage)
+    }
+
+    pub(crate) fn record_demand(self: &Arc<Self>, link: Option<usize>, demand: Demand) {
+        self.places
+            .line
+            .lock()
+            .places
+            .record_demand(link, demand, Instant::now());
+        self.send_queue();
+    }
+
+    /// Gives the places of an upstream to others, because its link has ended.
+    pub(crate) fn forget_upstream(self: &Arc<Self>, link: usize) {
+        self.places.line.lock().places.remove(Some(link));
+        self.send_queue();
+    }
+
+    /// Removes the requests of an arriving batch for which there is no place.
+    pub(super) fn remove_unplaced(&self, batch: &mut DispatchedBatch, state: &mut State) -> Vec<Request> {
+        if !self.shares_places() {
+            state.queue.has_jobs_upstream = false;
+            return Vec::new();
+        }
+        let DispatchedBatch {
+            number,
+            requests,
+            owner,
+            ..
+        } = batch;
+        let placed = {
+            let places = &mut self.places.line.lock().places;
+            let placed = places.record_batch(owner.link(), *number, requests.len(), self.free_room(state));
+            state.queue.has_jobs_upstream = places.has_waiting_jobs();
+            placed
+        };
+        // Such a request has no other replica, or would lose the next place too while it travels.
+        let is_slow = owner.link_time() > places::reservation_time(self.link_time()) / 2;
+        let stays = |request: &Request| {
+            is_slow
+                || request.size() > large::THRESHOLD_BYTES
+                || request.session().is_some()
+                || request.pin().is_some()
+        };
+        requests.extract_if(placed.., |request| !stays(request)).collect()
+    }
+
+    /// Returns whether an incomplete batch waits for the requests of upstreams that get the rest of its place.
+    pub(super) fn awaits_rest(&self, state: &State) -> bool {
+        state.queue.len() < self.limits.max_requests
+            && !state.has_lists
+            && self.shares_places()
+            && self.free_room(state) > 0
+            && self.places.line.lock().places.expects_requests()
+    }
+
+    /// Reserves free places for the upstreams that wait, and tells recent ones about the others.
+    pub(super) fn share_places(&self, state: &State) {
+        if !self.shares_places() {
+            return;
+        }
+        let (free, link_time) = (self.free_room(state), self.link_time());
+        let mut line = self.places.line.lock();
+        line.places.share(
+            free,
+            state.queue.is_job_share_due(),
+            link_time,
+            Instant::now(),
+            |link, room| {
+                self.windows.send_room(link, self.stage, room);
+            },
+        );
+        if let Some(due) = line.places.next_expiry().filter(|_| !line.has_timer) {
+            line.has_timer = true;
+            let pool = self.this.clone();
+            // The task needs no owner, because it ends with the time of one reservation.
+            tokio::spawn(async move {
+                tokio::time::sleep_until(due).await;
+                if let Some(pool) = pool.upgrade() {
+                    pool.expire_reservations();
+                }
+            });
+        }
+    }
+
+    fn expire_reservations(self: &Arc<Self>) {
+        {
+            let mut line = self.places.line.lock();
+            line.has_timer = false;
+            line.places.expire(Instant::now());
+        }
+        self.send_queue();
+    }
+
+    fn link_time(&self) -> Duration {
+        self.places.pace.lock().link_time()
+    }
+
+    /// Returns the number of further requests that would start at once, or as soon as their batch is complete.
+    fn free_room(&self, state: &State) -> usize {
+        let batch_size = self.limits.max_requests;
+        let room_of = |worker: &Arc<Worker>| {
+            let places = worker.depth().min(worker.parallel_batches());
+            let free = places.saturating_sub(worker.used_places()) as usize;
+            match worker.access() {
+                Access::Trial => free.min(1),
+                _ => free * batch_size,
+            }
+        };
+        let room: usize = state.open_workers().map(room_of).sum();
+        // Without batches, requests stay in the queue beside a free place only if they wait for another replica.
+        match batch_size {
+            1 => room,
+            _ => room.saturating_sub(state.queue.len()),
+        }
+    }
+}
