@@ -62,8 +62,28 @@ impl<'a> RevisionView<'a> {
 
     /// Returns the number of ready replicas of each stage, in stage order.
     pub(super) fn ready_counts(&self) -> Vec<u32> {
+        self.count_by_stage(self.ready_placements())
+    }
+
+    /// Returns the number of replicas of each stage that probably serve requests. Unlike [`Self::ready_counts`], this
+    /// gives nodes and links the benefit of the doubt, because a new leader has no reports yet.
+    pub(super) fn usable_counts(&self) -> Vec<u32> {
+        let stranded = self.stranded();
+        let is_usable = |at: &&Placement| match (self.worker(at), self.node(at)) {
+            _ if stranded.contains(&(at.stage, &at.node)) => false,
+            (Some(worker), _) => worker.state.is_available() && worker.failing.is_none(),
+            (None, Some(node)) => {
+                node.health == NodeHealth::Up && self.leases.fresh_workers(node, self.now).is_none()
+            }
+            (None, None) => false,
+        };
+        self.count_by_stage(self.deployment.placements.iter().filter(is_usable))
+    }
+
+    /// Counts a replica that moves only once.
+    fn count_by_stage(&self, placements: impl Iterator<Item = &'a Placement>) -> Vec<u32> {
         let mut replicas: BTreeMap<StageIndex, BTreeSet<ReplicaId>> = BTreeMap::new();
-        for placement in self.ready_placements() {
+        for placement in placements {
             replicas
                 .entry(placement.stage)
                 .or_default()

@@ -1,4 +1,4 @@
-//! Gives the share of a new revision to the serving one while it has no ready replica.
+//! Finds out whether a revision can take its share of the requests, and moves them if a new one has no ready replica.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -25,6 +25,16 @@ impl Router {
         };
         let first = self.dispatchers.dispatcher(route.first_stage);
         first.is_some_and(|it| it.has_open_window()) && !route.needed_stages.iter().skip(1).any(is_unready)
+    }
+
+    /// Returns whether a request could be sent now. A route with several stages counts as free while it can serve,
+    /// because its first stage says little about its narrowest.
+    pub(super) fn has_room(&self, route: &Route) -> bool {
+        let has_credit = || {
+            let first = self.dispatchers.dispatcher(route.first_stage);
+            first.is_some_and(|it| it.free_credits() > 0)
+        };
+        self.can_serve(route) && (route.needed_stages.len() > 1 || has_credit())
     }
 
     /// Moves the requests that were queued before the loss of the replicas, until this future is dropped.

@@ -24,6 +24,7 @@ use self::readiness::UnreadyStages;
 use self::route::{Route, stage_name};
 use self::sessions::SessionNodes;
 use self::table::RouteTable;
+use self::weighted::PathRoutes;
 use crate::metrics::revision::Families;
 use crate::on_demand::Gates;
 
@@ -69,10 +70,7 @@ impl Router {
     /// Selects the route of a request. If several revisions serve the path, each call counts as one request when
     /// their shares are calculated.
     pub(crate) fn select_route(&self, path: &str, headers: &HeaderMap) -> Option<Arc<Route>> {
-        self.routes
-            .load()
-            .find(path)?
-            .select_next(headers, |route| self.can_serve(route))
+        self.select_among(self.routes.load().find(path)?, headers)
     }
 
     /// Same as [`Self::select_route`], but includes the routes of a model.
@@ -82,10 +80,19 @@ impl Router {
         model: Option<&str>,
         headers: &HeaderMap,
     ) -> Option<Arc<Route>> {
-        self.routes
-            .load()
-            .find_model(path, model)?
-            .select_next(headers, |route| self.can_serve(route))
+        self.select_among(&self.routes.load().find_model(path, model)?, headers)
+    }
+
+    fn select_among(&self, routes: &PathRoutes, headers: &HeaderMap) -> Option<Arc<Route>> {
+        routes.select_next(headers, |it| self.can_serve(it), |it| self.has_room(it))
+    }
+
+    /// Returns the route that shares the requests with `route` during a rolling update.
+    pub(crate) fn other_in_steps(&self, route: &Route) -> Option<Arc<Route>> {
+        let routes = route
+            .has_rollout
+            .then(|| self.routes.load().successors(route))??;
+        routes.other_in_steps(route).cloned()
     }
 
     /// Selects the new route of a request whose revision was replaced.
@@ -98,7 +105,7 @@ impl Router {
         let routes = self.routes.load();
         let successor = routes
             .successors(replaced)
-            .and_then(|found| found.select_next(headers, |route| self.can_serve(route)));
+            .and_then(|found| self.select_among(&found, headers));
         let successor = successor.ok_or_else(|| match routes.candidates(&replaced.path) {
             // The next attempt of the client finds its model, or gets the error for an unknown one.
             Some(_) => ErrorCode::Draining,
@@ -118,7 +125,7 @@ impl Router {
         Ok(successor)
     }
 
-    /// Returns the route that replaces `admitted` for the repeat of a job. See [`weighted::PathRoutes::select_for_repeat`].
+    /// Returns the route that replaces `admitted` for the repeat of a job. See [`PathRoutes::select_for_repeat`].
     pub(crate) fn select_for_repeat(
         &self,
         admitted: &Route,

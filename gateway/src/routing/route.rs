@@ -7,7 +7,7 @@ use hyper::Method;
 use hyper::header::{HeaderName, HeaderValue};
 use mosec_types::feature::UnmetFeature;
 use mosec_types::spec::{Affinity, Delivery, EngineRules, EngineSpec, JobSpec, Sessions};
-use mosec_types::topology::Deployment;
+use mosec_types::topology::{Deployment, Phase};
 use mosec_types::{
     ErrorCode, NodeId, PipelineSpec, ReplicaId, RouteIndex, RouteSpec, StageIndex, StageKey, StageSpec,
 };
@@ -69,6 +69,8 @@ pub(crate) struct Route {
     pub(crate) replicas: Vec<u32>,
     /// Whether another revision gets a share of the requests.
     pub(crate) has_rollout: bool,
+    /// Whether this revision replaces another in steps. Its share then follows from its replicas, and is not the user's.
+    pub(crate) is_rolling: bool,
     /// Whether a replica of another revision responds. Only set in the copy for one request of a session.
     pub(crate) is_for_other_revision: bool,
     pub(crate) metrics: Arc<RevisionMetrics>,
@@ -297,6 +299,7 @@ pub(super) fn routes_of<'a>(
                 nodes,
                 replicas: deployment.replica_counts(),
                 has_rollout: deployment.weight < 100,
+                is_rolling: deployment.phase == Phase::Rolling,
                 is_for_other_revision: false,
                 metrics: metrics.clone(),
                 stream_metrics: (kind != RouteKind::Batches).then(|| metrics.streams(&route.path)),

@@ -58,6 +58,7 @@ impl PathRoutes {
         &self,
         headers: &HeaderMap,
         can_serve: impl Fn(&Route) -> bool,
+        has_room: impl Fn(&Route) -> bool,
     ) -> Option<Arc<Route>> {
         let request_number = match self.0.as_slice() {
             [oldest, _, ..] => oldest
@@ -70,6 +71,7 @@ impl PathRoutes {
         let selected = self.select(headers, request_number)?;
         let fallback = self
             .fallback(selected, can_serve)
+            .or_else(|| self.overflow(selected, has_room))
             .filter(|_| self.by_header(headers).is_none());
         Some(fallback.unwrap_or(selected).clone())
     }
@@ -78,6 +80,28 @@ impl PathRoutes {
     pub(super) fn fallback(&self, route: &Route, can_serve: impl Fn(&Route) -> bool) -> Option<&Arc<Route>> {
         let oldest = &self.0.first().filter(|it| it.weight > 0)?.route;
         (oldest.first_stage != route.first_stage && !can_serve(route) && can_serve(oldest)).then_some(oldest)
+    }
+
+    /// Returns the other route of a rolling update if it has room and `route` has none.
+    ///
+    /// A revision with thresholds keeps its share, because it could otherwise pass them by being too slow to get requests.
+    fn overflow(&self, route: &Route, has_room: impl Fn(&Route) -> bool) -> Option<&Arc<Route>> {
+        let other = self.other_in_steps(route)?;
+        let is_judged = route.is_rolling && !route.pipeline.rollout.thresholds.is_empty();
+        (!is_judged && !has_room(route) && has_room(other)).then_some(other)
+    }
+
+    /// Returns the route that shares the requests with `route` while one revision replaces the other in steps.
+    pub(super) fn other_in_steps(&self, route: &Route) -> Option<&Arc<Route>> {
+        let [old, new] = self.0.as_slice() else {
+            return None;
+        };
+        let other = if old.route.first_stage == route.first_stage {
+            new
+        } else {
+            old
+        };
+        (new.route.is_rolling && old.weight > 0).then_some(&other.route)
     }
 
     /// Selects the route for a job that has failed in the revision `failed`, unless its headers select one.

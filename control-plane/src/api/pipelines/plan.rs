@@ -112,6 +112,7 @@ fn plan_response(
     let mut warnings = Vec::from_iter(displaced.into_iter().flatten().map(warning));
     let stopped = serving.filter(|_| fit == Fit::InPlace && replacement.is_some());
     warnings.extend(stopped.and_then(|it| drain_warning(model, it)));
+    warnings.extend(serving.and_then(|_| canary_warning(&rollout.deployment.spec)));
     proto::PlanResponse {
         placements: plan.placements.iter().map(Into::into).collect(),
         unplaced: plan.unplaced.iter().map(ToString::to_string).collect(),
@@ -135,12 +136,27 @@ fn drain_warning(model: &Model, serving: &Rollout) -> Option<String> {
     ))
 }
 
+/// Warns if a replica of the canary would get at least twice the requests of one after the rollout.
+fn canary_warning(spec: &PipelineSpec) -> Option<String> {
+    let canary = spec.rollout.canary.as_ref().filter(|it| it.replicas > 0)?;
+    let widest = spec.stages.iter().max_by_key(|stage| stage.replicas)?;
+    let needed = widest.replicas * canary.weight / 100;
+    (needed >= 2 * canary.replicas).then(|| {
+        format!(
+            "the canary gets {}% of the requests with {} of {} replicas of stage {}: lower `rollout.canary.weight`, or set `rollout.canary.replicas` to {needed}",
+            canary.weight, canary.replicas, widest.replicas, widest.name
+        )
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use mosec_types::topology::Placement;
 
     use super::*;
-    use crate::fixtures::{gpu_stage, model, node_with_gpus, pipeline, placement, rollout, stage, up_node};
+    use crate::fixtures::{
+        gpu_stage, model, node_with_gpus, pipeline, placement, rollout, stage, up_node, with_canary,
+    };
 
     #[test]
     fn a_plan_fails_only_if_the_deployment_would() {
@@ -234,5 +250,12 @@ mod tests {
                 expected
             );
         }
+    }
+
+    #[test]
+    fn a_canary_with_too_few_replicas_for_its_weight_causes_a_warning() {
+        let warning = |replicas| canary_warning(&with_canary(pipeline("p", vec![stage("A", replicas)])));
+        assert_eq!(warning(19), None);
+        assert!(warning(30).unwrap().ends_with("`rollout.canary.replicas` to 3"));
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use mosec_types::topology::Phase;
 
+use super::share;
 use super::step::Update;
 use crate::planner::{Coverage, Plan, Unplaced};
 use crate::reconcile::placement::fit::{Fit, UpdateRoom};
@@ -31,12 +32,12 @@ impl Update<'_> {
             return None;
         }
         let step = |replicas, predecessor| {
-            self.advance(Step {
+            self.advance(self.balanced(Step {
                 phase: deployment.phase.clone(),
                 weight: deployment.weight,
                 replicas,
                 predecessor,
-            })
+            }))
         };
         let current = serving.deployment.replica_counts();
         let placed = placed_counts(deployment);
@@ -71,7 +72,7 @@ impl Update<'_> {
             // Reduce the step to the replicas that are already placed.
             return Some(step(placed, current));
         }
-        let smallest = smallest_step(&ready, &deployment.replicas);
+        let smallest = smallest_step(&ready, &deployment.replicas, &self.rollout.goal());
         if smallest != deployment.replicas {
             return Some(step(smallest, current));
         }
@@ -90,6 +91,36 @@ impl Update<'_> {
         let mut choices = std::iter::once(counterparts).chain(others);
         let helps = |reduced: &Vec<u32>| *reduced != current && self.fits_better_without(&current, reduced);
         Some(step(deployment.replicas.clone(), choices.find(helps)?))
+    }
+
+    /// Gives further replicas to a canary that has begun with fewer than its setting, as far as its weight needs them.
+    /// The serving revision may give up those that its own weight does not need.
+    pub(super) fn grow_canary(&self, serving: &Rollout) -> Option<Command> {
+        let (deployment, goal) = (self.deployment(), self.rollout.goal());
+        let limit = match self.spec().rollout.canary.as_ref()?.replicas {
+            0 => u32::MAX,
+            limit => limit,
+        };
+        let for_weight = |replicas: u32| replicas * deployment.weight / 100;
+        let wanted = |(&count, &goal): (&u32, &u32)| for_weight(goal).min(limit).max(count);
+        let wanted = Vec::from_iter(deployment.replicas.iter().zip(&goal).map(wanted));
+        let replicas = smallest_step(&deployment.replicas, &wanted, &goal);
+        let fits = || {
+            let old_goal = serving.goal();
+            let kept = |stage: usize| (old_goal[stage] - for_weight(old_goal[stage])).max(1);
+            self.with_room(|room| {
+                let (evicted, plan) = room.plan(&replicas, kept);
+                evicted.is_empty() && plan.unplaced.is_empty()
+            })
+        };
+        (replicas != deployment.replicas && fits()).then(|| {
+            self.advance(Step {
+                phase: Phase::Canary,
+                weight: deployment.weight,
+                replicas,
+                predecessor: serving.deployment.replicas.clone(),
+            })
+        })
     }
 
     /// Returns whether the rollout is in place, and the serving revision still has resources that it needs.
@@ -167,9 +198,12 @@ impl Update<'_> {
 }
 
 /// Returns the smallest step that makes progress, limited to `wanted`. If some stages have no ready replica,
-/// only these stages get a replica. Otherwise, every stage gets one more.
-fn smallest_step(ready: &[u32], wanted: &[u32]) -> Vec<u32> {
-    let increment = if ready.contains(&0) { 0 } else { 1 };
-    let smallest_count = |(&ready, &wanted): (&u32, &u32)| (ready + increment).max(1).min(wanted);
-    ready.iter().zip(wanted).map(smallest_count).collect()
+/// only these stages get a replica. Otherwise, every stage gets at most one more.
+fn smallest_step(ready: &[u32], wanted: &[u32], goal: &[u32]) -> Vec<u32> {
+    let smallest = match ready.contains(&0) {
+        true => ready.iter().map(|&count| count.max(1)).collect(),
+        false => share::next_size(ready, goal, 1),
+    };
+    let limited = |(count, &wanted): (u32, &u32)| count.min(wanted);
+    smallest.into_iter().zip(wanted).map(limited).collect()
 }

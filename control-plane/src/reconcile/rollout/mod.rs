@@ -4,9 +4,11 @@
 //! they have been ready for long enough, the next step sends more requests to the new revision. It also
 //! removes the same number of replicas from the serving revision. If there is no capacity for both, the
 //! serving revision loses replicas first. It keeps at least one replica of each stage until the new revision
-//! replaces it, unless the rollout is in place.
+//! replaces it, unless the rollout is in place. In each step and between them, the [`share`] of the requests
+//! follows the ready replicas of both revisions.
 
 mod capacity;
+mod share;
 pub(crate) mod step;
 
 use std::collections::BTreeMap;

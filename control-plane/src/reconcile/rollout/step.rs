@@ -8,7 +8,7 @@ use mosec_types::topology::{Activity, Deployment, Phase};
 use mosec_types::traffic::ThresholdResult;
 use mosec_types::{PipelineName, PipelineSpec, StageIndex, StageSpec};
 
-use super::{Progress, StepHealth};
+use super::{Progress, StepHealth, share};
 use crate::planner::Plan;
 use crate::reconcile::placement::{is_placed, plan_rollout};
 use crate::reconcile::view::RevisionView;
@@ -110,7 +110,7 @@ impl Update<'_> {
             true => None,
             false => self.free_capacity().or_else(|| self.fail_without_room()),
         };
-        match (self.deployment().activity, self.progress.state) {
+        let step = match (self.deployment().activity, self.progress.state) {
             (Activity::Active, StepHealth::Healthy(since)) => self.after_healthy_step(self.time_since(since)),
             (Activity::Active, StepHealth::Unhealthy(_)) if self.progress.awaits_room => None,
             (Activity::Active, StepHealth::Unhealthy(since)) => {
@@ -119,6 +119,42 @@ impl Update<'_> {
             // A canary stops and starts with the serving revision.
             (Activity::Starting, _) => find_room(),
             (Activity::Stopping | Activity::Stopped | Activity::Failed, _) => None,
+        };
+        step.or_else(|| self.follow_replicas())
+    }
+
+    /// Corrects the weight between two steps, after a replica of either revision has become ready or was lost.
+    fn follow_replicas(&self) -> Option<Command> {
+        let deployment = self.deployment();
+        let step = self.balanced(Step {
+            phase: deployment.phase.clone(),
+            weight: deployment.weight,
+            replicas: deployment.replicas.clone(),
+            predecessor: self.serving?.deployment.replicas.clone(),
+        });
+        (step.weight != deployment.weight).then(|| self.advance(step))
+    }
+
+    /// Adapts the weight of a step to the replicas that serve during it. The weight of a canary is the user's.
+    pub(super) fn balanced(&self, step: Step) -> Step {
+        let is_divided = step.phase == Phase::Rolling && self.deployment().weight < 100;
+        let Some(serving) = self.serving.filter(|_| is_divided) else {
+            return step;
+        };
+        let percent = |rollout: &Rollout, kept: &[u32]| {
+            let view = RevisionView {
+                deployment: &rollout.deployment,
+                ..self.view
+            };
+            let usable = view.usable_counts().into_iter().zip(kept);
+            let usable = Vec::from_iter(usable.map(|(count, &kept)| count.min(kept)));
+            share::part_of(100, &usable, &rollout.goal())
+        };
+        let new = percent(self.rollout, &step.replicas);
+        let old = percent(serving, &step.predecessor);
+        Step {
+            weight: share::weight(step.weight, new, old),
+            ..step
         }
     }
 
@@ -221,7 +257,7 @@ impl Update<'_> {
             return None;
         }
         if !self.rollout.promoted {
-            return self.canary_step(serving);
+            return self.canary_step(serving).or_else(|| self.grow_canary(serving));
         }
         let deployment = self.deployment();
         let goal = self.rollout.goal();
@@ -232,15 +268,13 @@ impl Update<'_> {
             0 => u32::MAX,
             limit => limit,
         };
-        let next_count = |(&count, &goal): (&u32, &u32)| count.saturating_add(max_parallel).min(goal);
-        let replicas = deployment.replicas.iter().zip(&goal).map(next_count).collect();
         let ready = &deployment.replicas;
-        Some(self.advance(Step {
+        Some(self.advance(self.balanced(Step {
             phase: Phase::Rolling,
-            weight: traffic_share(ready, &goal).max(deployment.weight),
-            replicas,
+            weight: share::part_of(100, ready, &goal).max(deployment.weight),
+            replicas: share::next_size(ready, &goal, max_parallel),
             predecessor: self.remaining_replicas(serving, ready),
-        }))
+        })))
     }
 
     /// Returns whether this is a canary, and the revision for the other requests has yet to start.
@@ -285,8 +319,8 @@ impl Update<'_> {
     }
 
     /// Returns how many replicas of each stage the serving revision keeps. Each `ready` replica of the new
-    /// revision replaces one, or less if the stage grows, because it then takes a smaller share of the requests. At
-    /// least one replica remains, because the serving revision still receives requests.
+    /// revision replaces at most one, and each stage keeps enough for the requests that the new revision cannot take
+    /// yet. At least one replica remains, because the serving revision still receives requests.
     fn remaining_replicas(&self, serving: &Rollout, ready: &[u32]) -> Vec<u32> {
         let (goal, new_goal) = (serving.goal(), self.rollout.goal());
         let remaining = |(index, stage): (StageIndex, &StageSpec)| {
@@ -294,8 +328,9 @@ impl Update<'_> {
             let current = serving.deployment.replica_count(index);
             let replaced = self
                 .stage_index(&stage.name)
-                .and_then(|new| Some(ready.get(new)? * goal[at] / new_goal[new].max(goal[at]).max(1)));
-            let remaining = goal[at].saturating_sub(replaced.unwrap_or(0));
+                .and_then(|new| ready.get(new))
+                .map_or(0, |&count| count.min(share::part_of(goal[at], ready, &new_goal)));
+            let remaining = goal[at].saturating_sub(replaced);
             remaining.max(1).min(current)
         };
         serving.deployment.stages().map(remaining).collect()
@@ -407,13 +442,4 @@ impl Update<'_> {
         }
         self.set_phase(Phase::Failed { reason })
     }
-}
-
-/// Returns the percentage of requests that a revision with `ready` of `goal` replicas receives. This is the
-/// lowest percentage of ready replicas among its stages.
-fn traffic_share(ready: &[u32], goal: &[u32]) -> u32 {
-    let percent = |(&ready, &goal): (&u32, &u32)| u64::from(ready) * 100 / u64::from(goal.max(1));
-    let least = ready.iter().zip(goal).map(percent).min().unwrap_or(100);
-    // Both revisions get some requests until the rollout ends.
-    least.clamp(1, 99) as u32
 }

@@ -7,6 +7,22 @@ use crate::routing::route::Route;
 
 /// Returns `None` if no job should start. The leader starts a stopped pipeline when it learns of its backlog.
 pub(super) fn of(router: &Router, route: &Route, runners: usize) -> Option<Capacity> {
+    let own = of_revision(router, route, runners)?;
+    // In a rolling update, jobs run on the replicas of both revisions.
+    let other = router.other_in_steps(route);
+    let Some(other) = other.and_then(|it| of_revision(router, &it, runners)) else {
+        return Some(own);
+    };
+    Some(Capacity {
+        slots: own.slots + other.slots,
+        usable: own.usable + other.usable,
+        credits: own.credits + other.credits,
+        may_repeat: own.may_repeat && other.may_repeat,
+        ..own
+    })
+}
+
+fn of_revision(router: &Router, route: &Route, runners: usize) -> Option<Capacity> {
     let (pipeline, gate) = (&route.pipeline, router.gates.get(&route.pipeline.name));
     if route.unmet_feature.is_some()
         || !router.can_serve(route)

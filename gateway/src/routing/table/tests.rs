@@ -270,7 +270,7 @@ fn the_requests_of_other_pipelines_do_not_change_a_share() {
         let route = table
             .find(path)
             .unwrap()
-            .select_next(&HeaderMap::new(), |_| true)
+            .select_next(&HeaderMap::new(), |_| true, |_| true)
             .unwrap();
         counts[route.first_stage.revision.0 as usize - 1] += 1;
     }
@@ -382,6 +382,42 @@ fn the_closest_route_of_a_model_is_selected() {
             stages(table.find_model(path, Some(model))),
             expected,
             "{path} {model}"
+        );
+    }
+}
+
+#[test]
+fn a_rolling_update_sends_requests_to_the_revision_with_room() {
+    // The phase and weight of revision 2, whether it has thresholds, the revisions with room, and its requests of 100.
+    let cases: [(Phase, u32, bool, &[u64], usize); 9] = [
+        (Phase::Rolling, 25, false, &[1, 2], 25),
+        (Phase::Rolling, 25, false, &[], 25),
+        (Phase::Rolling, 25, false, &[1], 0),
+        (Phase::Rolling, 25, false, &[2], 100),
+        (Phase::Rolling, 25, true, &[1], 25),
+        (Phase::Rolling, 25, true, &[2], 100),
+        (Phase::Rolling, 100, false, &[1], 100),
+        (Phase::Canary, 25, false, &[1], 25),
+        (Phase::Canary, 25, false, &[2], 25),
+    ];
+    for (phase, weight, has_thresholds, with_room, expected) in cases {
+        let mut spec = spec(&["a"], &[("/x", &[0])]);
+        Arc::make_mut(&mut spec).rollout.thresholds.max_errors = has_thresholds.then_some(100);
+        let deployment = |revision, phase, weight| Deployment {
+            weight,
+            ..Deployment::new(Revision(revision), spec.clone(), phase, Vec::new())
+        };
+        let table = new_table(vec![
+            deployment(1, Phase::Serving, 100 - weight),
+            deployment(2, phase.clone(), weight),
+        ]);
+        let routes = table.find("/x").unwrap();
+        let has_room = |route: &Route| with_room.contains(&route.first_stage.revision.0);
+        let selected = (0..100).filter_map(|_| routes.select_next(&HeaderMap::new(), |_| true, has_room));
+        let count = selected.filter(|route| route.first_stage == key(2, 0)).count();
+        assert_eq!(
+            count, expected,
+            "{phase:?} {weight} {has_thresholds} {with_room:?}"
         );
     }
 }

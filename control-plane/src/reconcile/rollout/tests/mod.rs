@@ -1,6 +1,7 @@
 //! Tests of placements and rollout steps.
 
 mod full_gpus;
+mod weights;
 
 use std::time::Duration;
 
@@ -376,6 +377,8 @@ struct SimulatedCluster {
     now: Instant,
     /// Revisions whose workers never become ready.
     broken: Vec<u64>,
+    /// Replicas that are not ready in any stage, with their revisions.
+    unready: Vec<(u64, u32)>,
 }
 
 impl SimulatedCluster {
@@ -387,6 +390,7 @@ impl SimulatedCluster {
             traffic: Traffic::default(),
             now: Instant::now(),
             broken: Vec::new(),
+            unready: Vec::new(),
         }
     }
 
@@ -428,12 +432,13 @@ impl SimulatedCluster {
                     .placements
                     .iter()
                     .filter(|place| place.node == node.id);
-                let state = if self.broken.contains(&revision.0) {
-                    Starting
-                } else {
-                    Ready
-                };
-                workers.extend(here.map(|place| worker(revision.0, place.stage.0, place.replica.0, state)));
+                for place in here {
+                    let replica = place.replica.0;
+                    let is_starting =
+                        self.broken.contains(&revision.0) || self.unready.contains(&(revision.0, replica));
+                    let state = if is_starting { Starting } else { Ready };
+                    workers.push(worker(revision.0, place.stage.0, replica, state));
+                }
             }
             leases
                 .renew(Some(node), Incarnation(1), workers, self.now)
@@ -551,7 +556,7 @@ fn rolling_update_respects_max_parallel() {
     assert_eq!(
         cluster.settle(),
         [
-            "2 serving 75% 3,1 | 5 rolling 25% 2,2",
+            "2 serving 75% 3,2 | 5 rolling 25% 2,1",
             "2 serving 50% 2,1 | 5 rolling 50% 3,2",
             "2 serving 25% 1,1 | 5 rolling 75% 4,2",
             "5 serving 100% 4,2",
