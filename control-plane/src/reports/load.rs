@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use mosec_types::load::{JobReport, LoadReport};
 use mosec_types::recent::Recent;
-use mosec_types::{NodeId, PipelineName, StageKey};
+use mosec_types::{NodeId, PipelineName, Revision, StageKey};
 
 use super::jobs::Stores;
 
@@ -92,6 +92,15 @@ impl Loads {
     pub(crate) fn all_recent(&self, now: Instant) -> impl Iterator<Item = &Recent> {
         let reports = self.gateways.values().chain(self.agents.values());
         reports.filter_map(move |report| current_rates(report, now))
+    }
+
+    /// Returns the recent responses per second of each revision that has had any, at all gateways.
+    pub(crate) fn response_rates(&self, now: Instant) -> HashMap<Revision, f64> {
+        let mut rates = HashMap::new();
+        for found in self.all_recent(now).flat_map(|it| &it.revisions) {
+            *rates.entry(found.revision).or_default() += found.responses.requests;
+        }
+        rates
     }
 
     /// Returns `None` if this run of a gateway has no job store.

@@ -1,7 +1,7 @@
 //! Decides in which order and when replicas give way to a revision that waits for resources (ADR 51).
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mosec_types::Revision;
 use mosec_types::topology::Activity;
@@ -17,8 +17,10 @@ use crate::state::{Rollout, ScalingDecision};
 const TURN_FACTOR: u32 = 4;
 /// Time in which gateways pass on their held requests, and agents report the duration of the start.
 const MIN_TURN: Duration = Duration::from_secs(2);
+/// A pipeline is much busier than another from this multiple of its requests on. Similar pipelines take equal turns.
+const BUSIER_FACTOR: u64 = 4;
 
-/// The order in which replicas give way.
+/// The order in which replicas with the same [harm](Eviction::harm) give way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
     /// A stopping pipeline without open requests.
@@ -37,6 +39,8 @@ pub(super) struct Eviction<'a> {
     pub(super) cluster: &'a Cluster<'a>,
     pub(super) observed: &'a BTreeMap<Revision, Observed>,
     pub(super) waiting: &'a Rollout,
+    /// The start of its wait.
+    pub(super) since: Instant,
     pub(super) preparation: &'a Preparation,
 }
 
@@ -59,17 +63,63 @@ impl<'a> Eviction<'a> {
                 .replicas
                 .iter()
                 .any(|(_, at)| self.preparation.stages_on(&at.node).next().is_some());
-            let last_used = self
+            let recent_use = self
                 .observed
                 .get(&it.revision())
-                .map_or(self.cluster.now, |it| it.last_used);
-            (spec.name != own.spec.name && !is_spared)
-                .then_some(((kind, lacks_files, spec.priority, !is_prepared, last_used), it))
+                .map_or((u64::MAX, self.cluster.now), |it| {
+                    (it.recent_requests(), it.last_used)
+                });
+            let rank = (
+                self.harm(&it),
+                kind,
+                lacks_files,
+                spec.priority,
+                !is_prepared,
+                recent_use,
+            );
+            (spec.name != own.spec.name && !is_spared).then_some((rank, it))
         };
         let all = room::candidates(self.cluster.model, failures, own.spec.priority);
         let mut found = Vec::from_iter(all.into_iter().filter_map(rank));
         found.sort_by_key(|(rank, _)| *rank);
         found.into_iter().map(|(_, candidate)| candidate).collect()
+    }
+
+    /// Returns how many more requests the stop of a candidate delays than the waiting revision has, as a power of
+    /// [`BUSIER_FACTOR`]. The revision rather waits for a candidate with less harm, even if that has yet to finish its turn.
+    pub(super) fn harm(&self, candidate: &Candidate<'a>) -> u32 {
+        let Some(own) = self.observed.get(&self.waiting.deployment.revision) else {
+            return 0;
+        };
+        if !self.can_wait(own) {
+            return 0;
+        }
+        let is_equal = candidate.rollout.deployment.spec.priority == self.waiting.deployment.spec.priority;
+        match self.kind(candidate) {
+            // The end of a rollout is too far away to wait for it.
+            Some(Kind::Later) if self.cluster.is_in_steps(candidate.rollout) => u32::MAX,
+            Some(kind) if kind == Kind::Later || (kind == Kind::BusyPipeline && is_equal) => {
+                let requests = self
+                    .observed
+                    .get(&candidate.revision())
+                    .map_or(0, Observed::recent_requests);
+                (requests / own.recent_requests().max(1))
+                    .checked_ilog(BUSIER_FACTOR)
+                    .unwrap_or(0)
+            }
+            _ => 0,
+        }
+    }
+
+    /// Returns whether the gateways hold the requests of the waiting revision, and these have time to spare.
+    fn can_wait(&self, own: &Observed) -> bool {
+        let spare_time = self
+            .waiting
+            .deployment
+            .spec
+            .start_wait_limit()
+            .saturating_sub(own.start_time);
+        own.activity == Activity::Stopped && self.cluster.now < self.since + spare_time / 2
     }
 
     /// Returns `None` for a pipeline that cannot give way before it has got resources itself.

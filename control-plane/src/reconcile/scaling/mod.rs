@@ -96,7 +96,7 @@ impl Scaler {
             self.next_sample = now + SAMPLE_INTERVAL;
             self.room_checks = MAX_ROOM_CHECKS;
             loads.forget_old(now);
-            loads.by_stage()
+            (loads.by_stage(), loads.response_rates(now))
         });
         let scaling = || model.rollouts.values().filter(|it| it.deployment.spec.scales());
         let serves = |rollout: &&Rollout| rollout.deployment.phase == Phase::Serving;
@@ -116,8 +116,10 @@ impl Scaler {
             if deployment.activity == Activity::Failed {
                 observed.observe_failure(&model.nodes);
             }
-            if let Some(samples) = &samples {
-                observed.observe_load(deployment, samples, &stores, now);
+            if let Some((stage_loads, rates)) = &samples {
+                observed.observe_load(deployment, stage_loads, &stores, now);
+                let rate = rates.get(&deployment.revision).copied().unwrap_or_default();
+                observed.observe_responses(rate, SAMPLE_INTERVAL);
             }
         }
         if self.observed.len() > count {

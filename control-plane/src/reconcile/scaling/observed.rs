@@ -19,6 +19,8 @@ const RESIZE_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_TIME: Duration = Duration::from_secs(15);
 /// Time without requests after which a pipeline gives way first. It covers the pauses of a program between its calls.
 const IDLE_AFTER: Duration = Duration::from_secs(5);
+/// Time in which a response loses 63 % of its weight. It spans a few turns of models that start quickly.
+const RESPONSE_MEMORY: Duration = Duration::from_secs(60);
 
 /// Clients whose requests were held, and who have not been served yet.
 #[derive(Clone, Copy)]
@@ -36,6 +38,8 @@ pub(super) struct Observed {
     pub(super) version: u64,
     pub(super) requests: Requests,
     pub(super) last_used: Instant,
+    /// The responses of about the last [`RESPONSE_MEMORY`].
+    recent_responses: f64,
     /// When the number of open requests last fell.
     pub(super) last_progress: Instant,
     pub(super) demand: Option<Demand>,
@@ -67,6 +71,7 @@ impl Observed {
             version,
             requests: Requests::default(),
             last_used: now,
+            recent_responses: 0.0,
             last_progress: now,
             demand: None,
             failed_nodes: BTreeSet::new(),
@@ -96,6 +101,7 @@ impl Observed {
             *self = Self {
                 start_time: self.start_time,
                 demand: self.demand,
+                recent_responses: self.recent_responses,
                 has_failed: self.has_failed && deployment.activity.awaits_start(),
                 failed_nodes: std::mem::take(&mut self.failed_nodes),
                 turn_began: self
@@ -177,6 +183,21 @@ impl Observed {
         if !start_time.is_zero() {
             self.start_time = start_time;
         }
+    }
+
+    /// Records that the revision has given `rate` responses per second for this time.
+    pub(super) fn observe_responses(&mut self, rate: f64, time: Duration) {
+        // Clients that wait for a start cannot send their next requests.
+        if self.demand.is_none() {
+            self.recent_responses *= (-time.div_duration_f64(RESPONSE_MEMORY)).exp();
+        }
+        self.recent_responses += rate * time.as_secs_f64();
+    }
+
+    /// Returns the number of recent and unfinished requests. It predicts how many requests a stop would delay.
+    pub(super) fn recent_requests(&self) -> u64 {
+        let unfinished = self.requests.open + self.requests.held + self.requests.queued_jobs;
+        unfinished.saturating_add(self.recent_responses.round() as u64)
     }
 
     fn record_use(&mut self, at: Option<Instant>) {

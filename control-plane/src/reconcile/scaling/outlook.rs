@@ -48,8 +48,24 @@ impl<'a> Outlook<'a> {
         if remaining >= deficit || is_too_slow {
             return Self::NoBetter;
         }
+        if is_harm_avoidable(round, eviction, need, &selected) {
+            return Self::AfterOthers;
+        }
         Self::Room(selected, plan)
     }
+}
+
+/// Returns whether less busy pipelines than the `selected` ones could give way after the earlier revisions in the queue.
+fn is_harm_avoidable<'a>(
+    round: &Round,
+    eviction: &Eviction<'a>,
+    need: Need,
+    selected: &[Candidate<'a>],
+) -> bool {
+    let harm = |all: &[Candidate<'a>]| all.iter().map(|it| eviction.harm(it)).max().unwrap_or(0);
+    !round.reserved.places.is_empty()
+        && harm(selected) > 0
+        && harm(&find_room(&Round::default(), eviction, need).0) < harm(selected)
 }
 
 /// Returns the replicas that have to give way for the best plan, and this plan.

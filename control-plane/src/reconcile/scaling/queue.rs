@@ -167,6 +167,7 @@ impl Round {
                         cluster,
                         observed,
                         waiting: rollout,
+                        since,
                         preparation: &preparation,
                     };
                     decision = round.serve(&eviction, &queue[position + 1..], &mut wait);

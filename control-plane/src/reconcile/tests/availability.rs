@@ -77,7 +77,8 @@ fn a_small_stage_leaves_the_large_node_to_a_large_one() {
 #[test]
 fn a_switch_that_waits_for_a_stream_takes_a_gpu_that_becomes_idle() {
     let mut sim = Simulation::new(2, &["p", "q", "r"].map(with_long_requests));
-    for name in ["p", "q"] {
+    // The later one has had fewer requests, so it gives way first.
+    for name in ["q", "p"] {
         sim.load(name, 1.0, 60);
         sim.clients(name).streams = 1;
     }

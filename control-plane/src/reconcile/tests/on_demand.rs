@@ -211,6 +211,64 @@ fn only_the_least_recently_used_pipeline_gives_way() {
     );
 }
 
+/// Returns a cluster with two GPUs, in which the turn of the pipeline `busy` has ended.
+fn with_busy_pipeline(others: &[PipelineSpec]) -> Simulation {
+    let mut sim = Simulation::new(2, &[&[on_demand("busy", 1)], others].concat());
+    sim.load("busy", 5.0, 100);
+    sim.clients("busy").longest_wait = Duration::ZERO;
+    sim
+}
+
+#[test]
+fn rare_pipelines_wait_for_each_other_instead_of_stopping_a_busy_one() {
+    let rare = ["a", "b", "c"];
+    // The next request arrives at the same time, during the start, or just after the response.
+    for gap in [0, 5, 12] {
+        let mut sim = with_busy_pipeline(&rare.map(|name| on_demand(name, 1)));
+        for second in 0..80 {
+            for (index, name) in (0..).zip(rare) {
+                let clients = sim.clients(name);
+                let waits = second >= index * gap && clients.served_for.is_zero();
+                clients.rate = if waits { 1.0 } else { 0.0 };
+            }
+            sim.run(1);
+        }
+        assert_eq!(sim.clients("busy").longest_wait, Duration::ZERO, "gap {gap}");
+        assert!(
+            rare.iter().all(|name| !sim.clients(name).served_for.is_zero()),
+            "gap {gap}"
+        );
+    }
+}
+
+#[test]
+fn a_busy_pipeline_gives_way_before_a_held_request_expires() {
+    let impatient = PipelineSpec {
+        max_start_wait: Some(3 * START_TIME),
+        ..on_demand("b", 1)
+    };
+    let mut sim = with_busy_pipeline(&[on_demand("a", 1), impatient]);
+    sim.load("a", 0.1, 5);
+    sim.load("b", 1.0, 30);
+    assert_eq!(
+        ["a", "b", "busy"].map(|name| sim.activity(name)),
+        [Active, Active, Stopped]
+    );
+}
+
+#[test]
+fn the_idle_pipeline_with_the_fewest_recent_requests_gives_way() {
+    let mut sim = with_busy_pipeline(&[on_demand("a", 1), on_demand("b", 1)]);
+    sim.clients("busy").rate = 0.0;
+    sim.load("a", 1.0, 13);
+    sim.load("a", 0.0, 10);
+    sim.load("b", 1.0, 13);
+    assert_eq!(
+        ["a", "b", "busy"].map(|name| sim.activity(name)),
+        [Stopped, Active, Active]
+    );
+}
+
 #[test]
 fn a_higher_priority_gets_the_gpu_at_once_and_keeps_it() {
     let mut sim = Simulation::new(

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use mosec_types::load::{LoadReport, PipelineUse, PoolLoad, QueueLoad};
+use mosec_types::recent::{Recent, ResponseRates, RevisionRates};
 use mosec_types::topology::{Activity, Deployment, Placement};
 use mosec_types::{
     NodeId, PipelineName, PipelineSpec, Revision, StageIndex, StageKey, Unreachable, WorkerState,
@@ -413,7 +414,7 @@ impl Simulation {
             ..LoadReport::default()
         };
         let mut all_clients = std::mem::take(&mut self.clients);
-        let mut jobs = Vec::new();
+        let (mut jobs, mut recent) = (Vec::new(), Recent::default());
         for (name, clients) in &mut all_clients {
             let deployment = &self.serving(name).deployment;
             let (stage, is_active) = (first_stage(deployment), self.receiver(name).is_some());
@@ -432,6 +433,14 @@ impl Simulation {
             if rate > 0.0 {
                 (clients.last_used, clients.served_for) = (Some(now), clients.served_for + TICK);
             }
+            recent.revisions.push(RevisionRates {
+                revision: stage.revision,
+                responses: ResponseRates {
+                    requests: rate,
+                    ..ResponseRates::default()
+                },
+                latencies: Vec::new(),
+            });
             let ready = self
                 .workers
                 .iter()
@@ -473,6 +482,7 @@ impl Simulation {
                 },
             );
         }
+        load.recent = Some(recent);
         load.jobs = Some(job_report("store", &jobs));
         self.clients = all_clients;
         if !self.is_gateway_silent {
