@@ -199,6 +199,21 @@ def test_sessions_end_after_the_drain_timeout_and_with_their_node(cluster: Clust
     wait_until(lambda: is_lost(new.send(cluster.url)), "the session is lost")
 
 
+def test_an_old_replica_stays_only_while_it_may_have_a_session(cluster: Cluster) -> None:
+    def end(session: Session) -> None:
+        assert fetch(f"{cluster.url}/header/use", headers=session.headers, method="DELETE").status == 200
+
+    cluster.deploy(manifest("header", "field", replicas=1))
+    first, last = Session(cluster.url, "header"), Session(cluster.url, "header")
+    without_session = json.loads(fetch(f"{cluster.url}/field/x").body)["pid"]
+    cluster.deploy(manifest("header", "field", name="new", replicas=1))
+    end(first)
+    wait_until(lambda: not is_running(without_session), "the replica without a session has stopped")
+    last.check(*cluster.urls)
+    end(last)
+    wait_until(lambda: not is_running(last.pid), "the replica has stopped after its last session")
+
+
 def test_a_new_replica_waits_for_the_memory_of_sessions() -> None:
     with Cluster() as cluster:
         cluster.start()

@@ -1,6 +1,7 @@
 //! Finds the process of a session, also after it has stopped taking new ones (ADR 86).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use mosec_dispatch::pin::Owner;
 use mosec_types::{ErrorCode, ReplicaId};
@@ -9,16 +10,33 @@ use tokio::time::Instant;
 use super::worker::Worker;
 use super::{Pool, State};
 
+/// Time for which a replica may keep its resources after its last session.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+impl Worker {
+    /// Open requests count, because their responses may begin sessions.
+    fn may_have_session(&self) -> bool {
+        let has_begun = || self.sessions.get().is_some_and(|it| !it.lock().is_empty());
+        self.used_places() > 0 || (self.response_count() > 0 && has_begun())
+    }
+
+    /// Waits until the process cannot have a session. Cancel safe.
+    pub(crate) async fn sessions_ended(&self) {
+        while self.may_have_session() {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+}
+
 impl Pool {
     /// Gives a replica only the requests of its sessions. Returns `None` if it cannot have any.
     pub(crate) fn begin_leaving(&self, replica: ReplicaId) -> Option<Arc<Worker>> {
         let worker = {
             let mut state = self.state.lock();
-            let was_used = |worker: &Worker| worker.used_places() > 0 || worker.response_count() > 0;
             let index = state
                 .ready
                 .iter()
-                .position(|it| it.replica == replica && was_used(it))?;
+                .position(|it| it.replica == replica && it.may_have_session())?;
             let worker = state.ready.remove(index);
             state.leaving.push(worker.clone());
             self.apply_standings(&state);

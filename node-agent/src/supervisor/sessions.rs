@@ -1,6 +1,7 @@
 //! Keeps a replica for its sessions after it has left the topology (ADR 86).
 
 use std::convert::Infallible;
+use std::sync::Arc;
 
 use mosec_dispatch::pin::{self, Owner, Process};
 use mosec_types::WorkerState;
@@ -8,11 +9,13 @@ use tokio::sync::watch;
 
 use super::replica::{Replica, ShutdownTokens};
 use crate::pool::worker::Worker;
+use crate::pool::worker::open_sessions::OpenSessions;
 
 impl Replica {
     /// Gives a process its own identity, so that it gets no sessions of an earlier one.
     pub(super) fn identify(&self, worker: &Worker) {
-        if self.stage.sessions().is_some() {
+        if let Some(sessions) = self.stage.engine.as_ref().and_then(OpenSessions::of) {
+            worker.sessions.get_or_init(|| Arc::new(sessions.into()));
             let process = Process {
                 node: pin::short_hash(self.agent.config.node.as_str()),
                 nonce: rand::random(),
@@ -25,7 +28,7 @@ impl Replica {
         }
     }
 
-    /// Stops the replica when `is_leaving` has been true for `drain_timeout`, or earlier if it has no sessions.
+    /// Stops the replica when `is_leaving` has been true for `drain_timeout`, or as soon as it has no sessions.
     pub(crate) async fn stop_after_sessions(
         self,
         mut is_leaving: watch::Receiver<bool>,
@@ -37,13 +40,14 @@ impl Replica {
             {
                 self.update(|status| status.state = WorkerState::Draining);
                 self.add_message(&format!(
-                    "serves only its sessions, for {:?} (`drain_timeout`)",
+                    "serves only its sessions, for at most {:?} (`drain_timeout`)",
                     self.drain_timeout
                 ));
                 // A stage that grows again would otherwise have to wait for the number of this replica.
                 let is_back = tokio::select! {
                     is_back = async { is_leaving.wait_for(|&it| !it).await.is_ok() } => is_back,
                     () = tokio::time::sleep(self.drain_timeout) => false,
+                    () = worker.sessions_ended() => false,
                     () = worker.ended.cancelled() => false,
                 };
                 if !(is_back && self.pool.end_leaving(&worker)) {

@@ -26,12 +26,15 @@ async def begin(request: Request) -> Response:
 
 
 async def use(request: Request) -> Response:
-    """Responds with 409 if the session is unknown. Waits for the file in `until`."""
+    """Responds with 409 if the session is unknown. Waits for the file in `until`. `DELETE` ends the session."""
     fields = {**request.path_params, **request.query_params, **(await request.json() if await request.body() else {})}
     while not os.path.exists(fields.get("until", "/")):
         await asyncio.sleep(0.01)
     name = fields.get("task_id") or request.headers.get("mcp-session-id")
-    return JSONResponse(PROCESS, 200 if name in SESSIONS else 409)
+    status = 200 if name in SESSIONS else 409
+    if request.method == "DELETE":
+        SESSIONS.discard(str(name))
+    return JSONResponse(PROCESS, status)
 
 
 async def watch(socket: WebSocket) -> None:
@@ -47,7 +50,7 @@ async def describe(request: Request) -> Response:
 
 routes = [
     Route("/begin", begin, methods=["GET", "POST"]),
-    Route("/use", use, methods=["GET", "POST"]),
+    Route("/use", use, methods=["GET", "POST", "DELETE"]),
     Route("/use/{task_id}", use),
     WebSocketRoute("/{task_id:path}", watch),
     Route("/{path:path}", describe, methods=["GET", "POST", "DELETE"]),

@@ -11,11 +11,11 @@ use mosec_shm_ring::ITEM_KEY_NAME;
 use mosec_types::{ErrorCode, StageSpec};
 use tokio::time::{Instant, timeout};
 
-use super::Worker;
 use super::added_header::add_header;
 use super::batch::{BatchPlace, QueuedRequest};
 use super::engine::{Engine, Input};
 use super::response_ends::ResponseEnds;
+use super::{Worker, open_sessions};
 use crate::outliers::Verdict;
 use crate::pool::Pool;
 
@@ -128,6 +128,9 @@ impl Worker {
                 }
                 _ => tunnel,
             };
+            if let Some(sessions) = self.sessions.get() {
+                tunnel = open_sessions::watch(tunnel, sessions);
+            }
             if request.asks_for_replica() {
                 let owner = self.owner.get().map(ToString::to_string);
                 let replica = owner.or_else(|| Some(self.replica.0.to_string()));

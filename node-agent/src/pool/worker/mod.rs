@@ -12,6 +12,7 @@ pub(crate) mod engine_activity;
 mod engine_crash;
 pub(crate) mod hang;
 mod listen_queue;
+pub(crate) mod open_sessions;
 mod progress;
 mod recent;
 pub(crate) mod response_ends;
@@ -43,6 +44,7 @@ use tokio_util::sync::CancellationToken;
 use self::batch::{BatchPlace, QueuedRequest, Turns, WorkerBatch};
 use self::engine::Engine;
 use self::hang::RunningBatch;
+use self::open_sessions::OpenSessions;
 use self::responses::MIN_RESPONSE_BYTES;
 use crate::metrics::WorkerMetrics;
 use crate::outliers::{Access, Ejection, Verdict};
@@ -60,6 +62,8 @@ pub(crate) struct Worker {
     pub(crate) channel: AgentChannel,
     /// Names this process in its responses, if the stage has `sessions`.
     pub(crate) owner: OnceLock<pin::Owner>,
+    /// Set together with `owner`.
+    pub(crate) sessions: OnceLock<Arc<Mutex<OpenSessions>>>,
     /// Set while the worker serves only its sessions.
     pub(crate) leaving_since: Mutex<Option<Instant>>,
     /// The engine that the process has started. It gets connections instead of batches in the ring.
@@ -117,6 +121,7 @@ impl Worker {
             replica,
             channel,
             owner: OnceLock::new(),
+            sessions: OnceLock::new(),
             leaving_since: Mutex::default(),
             engine: OnceLock::new(),
             metrics,
