@@ -134,6 +134,17 @@ def test_idle_timeout_holds_only_the_calls_while_a_callee_restarts(pipeline: Pip
     assert result(held)["n"] == 1
 
 
+@pytest.mark.parametrize("depth", [1, 2])
+def test_held_requests_do_not_expire_behind_each_other(pipeline: Pipeline, depth: int) -> None:
+    callers = [caller("add")] if depth == 1 else [caller("inner"), caller("add", name="inner")]
+    stages = [stage | {"timeout": "2s"} | on_node(1 + index) for index, stage in enumerate(callers)]
+    # The callee needs 6 s for all requests.
+    pipeline.deploy(*stages, ADD | {"max_batch_size": 1} | on_node(1), idle_timeout="2s")
+    wait_until(lambda: "stopped" in pipeline.cluster.mosectl("status"), "the stop")
+    held = [pipeline.send(seconds=0.3) for _ in range(20)]
+    assert [request.result().status for request in held] == [200] * 20
+
+
 @pytest.mark.long
 def test_idle_timeout_holds_the_calls_to_one_of_two_callees_that_loses_its_node(pipeline: Pipeline) -> None:
     pipeline.deploy(caller("add", "parts") | on_node(1), ADD | on_node(2), PARTS | on_node(1), idle_timeout="1h")

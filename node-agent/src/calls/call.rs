@@ -9,8 +9,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::header::HeaderValue;
 use mosec_dispatch::{
-    Dispatcher, Outcome, Payload, Registry, Request, Responder, ResponseSink, Stream, Tunnel, crash_check,
-    retry, timing,
+    Outcome, Payload, Registry, Request, Responder, ResponseSink, Stream, Tunnel, crash_check, retry, timing,
 };
 use mosec_types::spec::MAX_LINK_REQUEST_BYTES;
 use mosec_types::{ErrorCode, Span, SpanKind, StageKey};
@@ -31,8 +30,10 @@ const MAX_DATA_BYTES: usize = 64 << 10;
 const STATUS_TRAILER: &str = "mosec-status";
 /// Asks a worker to report its progress. Same as in `call_encoder.py`.
 const PROGRESS_HEADER: &str = "mosec-call-progress";
-/// Time between two checks whether the callee of a held call has started.
-const START_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum time between two renewals of the timeout of a caller whose call is held.
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(250);
+/// A short timeout is renewed this many times within its length, because each renewal may be late.
+const RENEWALS_PER_TIMEOUT: u32 = 4;
 
 /// The way back to the worker.
 pub(super) struct Replies<'a> {
@@ -69,8 +70,8 @@ pub(super) struct Call<'a> {
     started: Instant,
     /// The response has to begin before this time. Progress renews it.
     deadline: Instant,
-    /// The dispatcher of a callee that is starting, and the end of the wait for it.
-    held: Option<(Arc<Dispatcher>, Instant)>,
+    /// The time before which the wait for the callee does not count for timeouts.
+    held_until: Option<Instant>,
     is_traced: bool,
     span: Option<Box<CallSpan>>,
     status: u16,
@@ -150,7 +151,7 @@ impl<'a> Call<'a> {
         (
             Self {
                 deadline: request.deadline,
-                held: None,
+                held_until: None,
                 new,
                 callee,
                 replies,
@@ -165,34 +166,37 @@ impl<'a> Call<'a> {
         )
     }
 
-    /// With `idle_timeout`, the wait for a start does not count for timeouts. Gateways do not hold requests for a callee
-    /// that restarts, because its caller may have a fallback, so the call waits instead.
+    /// With `idle_timeout`, the wait for a start and for the backlog after it does not count for timeouts (ADR 59).
+    ///
+    /// Gateways do not hold requests for a callee that restarts, because its caller may have a fallback, so the call waits
+    /// instead.
     pub(super) fn hold_during_start(&mut self, request: &mut Request, registry: &Registry) {
         let (caller, stage) = (&self.callee.caller, self.callee.index);
-        if caller.spec.idle_timeout.is_some()
-            && self.new.wants_progress
-            && let Some(dispatcher) = registry.dispatcher(StageKey {
-                stage,
-                ..caller.stage
-            })
-            && !dispatcher.has_open_window()
-        {
-            let limit = caller.spec.start_wait_limit();
-            request.deadline += limit;
-            self.held = Some((dispatcher, self.started + limit));
+        if caller.spec.idle_timeout.is_none() || !self.new.wants_progress {
+            return;
+        }
+        let dispatcher = registry.dispatcher(StageKey {
+            stage,
+            ..caller.stage
+        });
+        let end = if dispatcher.is_some_and(|it| !it.has_open_window()) {
+            Some(self.started + caller.spec.start_wait_limit())
+        } else {
+            caller.callers.backlog_end(request.id)
+        };
+        if let Some(end) = end.filter(|&end| self.started < end) {
+            request.deadline = end + self.callee.timeout_of_caller();
+            self.held_until = Some(end);
         }
     }
 
     /// Sends all replies of the call.
     pub(super) async fn run(mut self) {
         let last = loop {
-            let is_held = self
-                .held
-                .as_ref()
-                .is_some_and(|(dispatcher, end)| Instant::now() < *end && !dispatcher.has_open_window());
+            let is_held = self.held_until.is_some_and(|end| Instant::now() < end);
             let wake_at = if is_held {
                 Box::pin(self.report_progress()).await;
-                Instant::now() + START_CHECK_INTERVAL
+                Instant::now() + RENEWAL_INTERVAL.min(self.callee.timeout_of_caller() / RENEWALS_PER_TIMEOUT)
             } else {
                 self.deadline
             };

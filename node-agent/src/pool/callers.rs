@@ -1,9 +1,9 @@
-//! Hot path. The running requests of a stage with calls. Their calls inherit their origin.
+//! Hot path. The running requests of a stage with calls. Their calls inherit their origin, and their time for a backlog.
 
 use std::collections::HashMap;
 
 use mosec_dispatch::{Origin, Request};
-use mosec_types::{RequestId, StageIndex};
+use mosec_types::{PipelineSpec, RequestId, StageIndex};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -15,6 +15,7 @@ struct Running {
     origin: Origin,
     /// `None` for a WebSocket. Each of its calls is new work, and its age says nothing about the client's patience.
     began: Option<Instant>,
+    backlog_end: Option<Instant>,
     called: Vec<StageIndex>,
     /// All calls of a request have its ID, so a stage that is also a callee may run it several times at once.
     guards: usize,
@@ -24,10 +25,16 @@ struct Running {
 pub(crate) struct CallerGuard<'a>(&'a Callers, RequestId);
 
 impl Callers {
-    pub(crate) fn begin(&self, request: &Request, began: Option<Instant>) -> CallerGuard<'_> {
+    pub(crate) fn begin(
+        &self,
+        request: &Request,
+        spec: &PipelineSpec,
+        began: Option<Instant>,
+    ) -> CallerGuard<'_> {
         let new = Running {
             origin: request.origin,
             began,
+            backlog_end: backlog_end(request, spec),
             called: Vec::new(),
             guards: 0,
         };
@@ -37,6 +44,11 @@ impl Callers {
         // The repeat of a job may arrive before the connection of its failed run has closed.
         running.origin.is_repeat |= request.origin.is_repeat;
         CallerGuard(self, request.id)
+    }
+
+    /// Returns the time before which the timeout of a running request does not begin.
+    pub(crate) fn backlog_end(&self, id: RequestId) -> Option<Instant> {
+        self.0.lock().get(&id)?.backlog_end
     }
 
     /// Records a call, and returns its origin. A call that outlives its request counts as that of a new client.
@@ -59,6 +71,20 @@ impl Callers {
             .origin
             .of_call(caller, running.began.unwrap_or(now), is_follow_up)
     }
+}
+
+/// Returns until when the pipeline catches up after a start (ADR 59). Senders add that time to the deadline of a request.
+fn backlog_end(request: &Request, spec: &PipelineSpec) -> Option<Instant> {
+    spec.idle_timeout?;
+    let timeout = match spec.route(request.route) {
+        // A job has a time limit of its own.
+        Some(_) if request.origin.is_job => return None,
+        Some(route) => spec.timeout_of(route),
+        None => spec.stage(request.origin.call?.caller)?.timeout,
+    };
+    // A request that has had a tunnel before has no real deadline.
+    let latest = Instant::now() + spec.start_wait_limit() + timeout;
+    request.deadline.checked_sub(timeout).filter(|&end| end <= latest)
 }
 
 impl Drop for CallerGuard<'_> {

@@ -120,7 +120,7 @@ impl Worker {
         let connected = self.with_request(number, item, |request, _| {
             let caller = pool.has_calls().then(|| {
                 pool.callers
-                    .begin(request, (!pool.has_websockets()).then(Instant::now))
+                    .begin(request, &pool.spec, (!pool.has_websockets()).then(Instant::now))
             });
             let mut tunnel = match pool.health_path() {
                 Some(path) if request.asks_for_crash_check() => {
