@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use mosec_dispatch::{Links, Target, TargetId};
 use mosec_telemetry::saturating_i64;
+use mosec_types::peers::Pressure;
 use mosec_types::{StageKey, Topology, recent};
 use mosec_wire::link::BoxFuture;
 use tokio::sync::watch;
@@ -121,7 +122,22 @@ impl Agent {
             tick.tick().await;
             self.remove_old_data();
             self.update_gauges();
+            self.pass_on_pressure();
             self.pools().iter().for_each(|pool| pool.review_soon());
+        }
+    }
+
+    /// Tells the pools about the queues of this process, because there may be no leader that does.
+    fn pass_on_pressure(&self) {
+        if !self.pools().iter().any(|pool| pool.has_probation()) {
+            return;
+        }
+        for (stage, rates) in self.registry.sample_recent() {
+            if let Some(pool) = self.pool(stage) {
+                let mut pressure = Pressure::default();
+                pressure.add(&rates);
+                pool.record_pressure(pressure);
+            }
         }
     }
 

@@ -53,6 +53,10 @@ def traffic(*urls: str) -> Load:
         pytest.param(CONCURRENT, "hang", "did not respond in time", id="async timeouts"),
         pytest.param("append_worker(Stream, **two)", "raise", LOST, id="stream"),
         pytest.param(ENGINE, "raise", "responded with status 500", id="engine"),
+        pytest.param(ENGINE, "503", "responded with status 503", id="unavailable engine"),
+        pytest.param(BATCHES, "flaky", LOST, id="flaky batches"),
+        pytest.param(CONCURRENT, "flaky", LOST, id="flaky connections"),
+        pytest.param(ENGINE, "flaky", "responded with status 500", id="flaky engine"),
         pytest.param(f"append_worker(First); server.{BATCHES}", "raise", LOST, id="later stage"),
         pytest.param(
             "append_worker(Caller, calls=dict(callee=Runtime(Concurrent, **two)))", "raise", LOST, id="callee"
@@ -74,6 +78,29 @@ def test_a_failing_replica_loses_its_requests_until_it_recovers(
         with traffic(service.url, service.url):
             service.wait_for_log("replica has recovered")
         assert read_metric(service.url, "mosec_agent_failing_workers") == 0
+
+
+def test_a_replica_that_fails_a_part_of_each_batch_is_named(tmp_path: Path) -> None:
+    (tmp_path / "2").write_text("raise")
+    with serve(tmp_path, "append_worker(Items, max_batch_size=4, max_wait_time=20, **two)") as service:
+        with traffic(*[service.url] * 8):
+            (line,) = service.wait_for_log(EJECTED)
+        assert line["replica"] == "2"
+
+
+def test_an_engine_that_refuses_loses_its_requests_unless_all_refuse(tmp_path: Path) -> None:
+    def statuses(count: int) -> list[int]:
+        return [fetch(f"{service.url}/inference", b"1", {"session": str(n)}).status for n in range(count)]
+
+    (tmp_path / "2").write_text("429")
+    with serve(tmp_path, ENGINE) as service:
+        assert 429 in statuses(300)
+        assert statuses(300).count(429) < 6
+        (tmp_path / "1").write_text("429")
+        assert set(statuses(200)) == {429}
+        (tmp_path / "2").unlink()
+        service.wait_until(lambda: statuses(300).count(429) < 6, "the change to the second engine")
+        assert not service.log_fields(EJECTED)
 
 
 def test_jobs_avoid_a_failing_replica(tmp_path: Path) -> None:
@@ -164,6 +191,15 @@ def test_the_only_replica_of_a_node_is_compared_with_other_nodes(cluster: Cluste
     fault.write_text("slow")
     wait_until_avoided(fault.name, *cluster.urls * 2)
     cluster.wait_until(lambda: not replicas(cluster, failing=True), "its recovery")
+
+
+def test_a_flaky_replica_is_compared_with_other_nodes(cluster: Cluster, tmp_path: Path) -> None:
+    deploy(cluster, worker="flaky:Concurrent", replicas=2, max_concurrency=4)
+    (tmp_path / "agent-2").write_text("flaky")
+    with traffic(*cluster.urls * 2) as load:
+        (named,) = load.wait_until(lambda: replicas(cluster, failing=True), "a failing replica")
+    assert named["node"] == "agent-2"
+    assert sum(fails(url) for url in cluster.urls * 125) < 5
 
 
 @pytest.mark.long

@@ -3,29 +3,36 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
-use mosec_types::peers::{Peers, Speed, Tally};
+use mosec_types::peers::{Peers, Pressure, Speed, Tally};
+use mosec_types::recent::Recent;
 use mosec_types::{NodeId, StageKey};
 
 /// Two missed heartbeats. It is also the interval at which older reports are removed.
 const SILENT_AFTER: Duration = Duration::from_millis(2500);
+/// The interval of the reports with the load.
+const PRESSURE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(crate) struct PeerReports {
     stages: HashMap<StageKey, Stage>,
     cleaned: Option<Instant>,
+    pressure_updated: Option<Instant>,
 }
 
 #[derive(Default)]
 struct Stage {
     total: Tally,
+    strict_total: Tally,
+    pressure: Pressure,
     nodes: BTreeMap<NodeId, Report>,
 }
 
 struct Report {
     peers: Peers,
     expires: Instant,
-    /// [`Stage::total`] after this report.
+    /// The totals of the stage after this report.
     total: Tally,
+    strict_total: Tally,
 }
 
 impl PeerReports {
@@ -41,18 +48,22 @@ impl PeerReports {
     ) -> Option<Peers> {
         self.forget_old(now);
         let stage = self.stages.entry(key).or_default();
-        let tally = stage.nodes.get(node).map(|last| stage.total.since(last.total));
+        let last = stage.nodes.get(node);
+        let tally = last.map_or_else(Tally::default, |last| stage.total.since(last.total));
+        let strict_tally =
+            last.map_or_else(Tally::default, |last| stage.strict_total.since(last.strict_total));
         stage.total += peers.tally;
-        let (expires, total) = (now + SILENT_AFTER, stage.total);
+        stage.strict_total += peers.strict_tally;
         stage.nodes.insert(
             node.clone(),
             Report {
                 peers,
-                expires,
-                total,
+                expires: now + SILENT_AFTER,
+                total: stage.total,
+                strict_total: stage.strict_total,
             },
         );
-        if peers.can_take_over && peers.rate == 0.0 && tally.is_none_or(|it| it.total() == 0) {
+        if peers.can_take_over && peers.rate == 0.0 && tally.total() == 0 && strict_tally.total() == 0 {
             return None;
         }
         let others = stage
@@ -61,13 +72,34 @@ impl PeerReports {
             .filter(|(id, it)| now < it.expires && *id != node);
         let others = others.map(|(_, it)| &it.peers);
         Some(Peers {
-            tally: tally.unwrap_or_default(),
+            tally,
+            strict_tally,
+            pressure: stage.pressure,
             // A node withdraws its own offer first, so that two nodes never leave their requests to each other.
             can_take_over: !peers.can_take_over && others.clone().any(|it| it.can_take_over),
             is_restarting: others.clone().any(|it| it.is_restarting),
             rate: others.clone().map(|it| it.rate).sum(),
             speed: Speed::of_fastest(others.filter_map(|it| it.speed)),
         })
+    }
+
+    /// Adds up the queues of each stage from the `rates` of all processes, unless this was done recently.
+    pub(crate) fn update_pressure<'a>(&mut self, rates: impl Iterator<Item = &'a Recent>, now: Instant) {
+        if self
+            .pressure_updated
+            .is_some_and(|at| now < at + PRESSURE_INTERVAL)
+        {
+            return;
+        }
+        self.pressure_updated = Some(now);
+        for stage in self.stages.values_mut() {
+            stage.pressure = Pressure::default();
+        }
+        for (key, work) in rates.flat_map(|it| &it.stages) {
+            if let Some(stage) = self.stages.get_mut(key) {
+                stage.pressure.add(work);
+            }
+        }
     }
 
     fn forget_old(&mut self, now: Instant) {
@@ -83,6 +115,7 @@ impl PeerReports {
 
 #[cfg(test)]
 mod tests {
+    use mosec_types::recent::StageWork;
     use mosec_types::{Revision, StageIndex};
 
     use super::*;
@@ -112,12 +145,14 @@ mod tests {
             };
             let own = Peers {
                 tally,
+                strict_tally: tally,
                 can_take_over,
                 rate: 1.0,
                 ..Peers::default()
             };
             let now = start + Duration::from_secs(second);
             let others = reports.exchange(&node_id(node), key, own, now).unwrap();
+            assert_eq!(others.strict_tally, others.tally);
             assert_eq!(
                 (others.tally.successes, others.can_take_over),
                 expected,
@@ -137,5 +172,30 @@ mod tests {
         }
         reports.forget_old(start + Duration::from_secs(9));
         assert!(reports.stages.is_empty());
+    }
+
+    #[test]
+    fn a_node_learns_the_current_sum_of_all_queues() {
+        let (mut reports, start) = (PeerReports::default(), Instant::now());
+        let key = StageKey {
+            revision: Revision(1),
+            stage: StageIndex(0),
+        };
+        let work = StageWork {
+            queued: 3.0,
+            expired: 1.0,
+            ..StageWork::default()
+        };
+        let recent = Recent {
+            stages: vec![(key, work)],
+            ..Recent::default()
+        };
+        reports.exchange(&node_id("a"), key, Peers::default(), start);
+        for (second, gateways, queued, expired) in [(1, 2, 6.0, 2.0), (2, 0, 0.0, 0.0)] {
+            let now = start + Duration::from_secs(second);
+            reports.update_pressure(std::iter::repeat_n(&recent, gateways), now);
+            let others = reports.exchange(&node_id("a"), key, Peers::default(), now);
+            assert_eq!(others.unwrap().pressure, Pressure { queued, expired });
+        }
     }
 }

@@ -6,12 +6,12 @@ use mosec_dispatch::{AffinityKey, affinity};
 use mosec_types::peers::Tally;
 use tokio::time::Instant;
 
-use super::{Access, Attempt, Ejection, Fault, TRIAL_GAP, Verdict};
+use super::{Access, Attempt, Ejection, Fault, REFUSAL, TRIAL_GAP, Verdict};
 
 /// A replica is ejected if bad inputs would fail all of its trials with less than this probability.
-const EJECTION_CHANCE: f64 = 1e-5;
+pub(super) const EJECTION_CHANCE: f64 = 1e-5;
 /// The first three may follow successes from before all replicas began to fail, because those of other nodes arrive late.
-const MIN_TRIALS: u32 = 4;
+pub(super) const MIN_TRIALS: u32 = 4;
 /// Minimum time until an ejection, and between the trials after it.
 const MIN_TIME: Duration = Duration::from_secs(1);
 /// The time for which a replica gets only trials after a failure. It grows fourfold if the next request fails too.
@@ -82,11 +82,7 @@ impl Doubt {
         self.repeated += u32::from(previous.is_some() && previous == attempt.affinity);
         let elapsed = now - self.since;
         if let Some(ejection) = &mut self.ejection {
-            ejection.fault = fault;
-            if elapsed >= FIRST_RESTART * (1 << ejection.restarts.min(MAX_DOUBLINGS)) {
-                ejection.restarts += 1;
-                self.since = now;
-            }
+            ejection.record_failed_trial(fault, &mut self.since, now);
         } else if elapsed >= MIN_TIME && self.is_proven(others.since(self.start), usual) {
             (self.ejection, self.since) = (Some(Ejection { fault, restarts: 0 }), now);
         }
@@ -131,5 +127,17 @@ impl Doubt {
 
     pub(super) fn is_stale(&self, now: Instant) -> bool {
         self.ejection.is_none() && now >= self.last_failure + self.rest + STALE_AFTER
+    }
+}
+
+impl Ejection {
+    /// Asks for a restart if it is due. `since`: the time of the ejection or the last restart.
+    pub(super) fn record_failed_trial(&mut self, fault: Fault, since: &mut Instant, now: Instant) {
+        self.fault = fault;
+        // An engine may refuse requests because of its own limits, which a restart does not change.
+        if fault != REFUSAL && now >= *since + FIRST_RESTART * (1 << self.restarts.min(MAX_DOUBLINGS)) {
+            self.restarts += 1;
+            *since = now;
+        }
     }
 }

@@ -2,12 +2,16 @@
 //!
 //! A broken replica and bad inputs cause the same failures. A replica in [`doubt`] therefore leaves its requests to the
 //! others, and gets single ones as trials. Bad inputs then fail elsewhere, and a broken replica fails its trials. One success
-//! ends the doubt. [`pace`] finds slow replicas. [`detour`] keeps the repeats of jobs from replicas that fail.
+//! ends the doubt, so [`flakiness`] finds the replicas that fail only some of their requests. [`pace`] finds slow replicas.
+//! [`detour`] keeps the repeats of jobs from replicas that fail.
 
 mod detour;
 mod doubt;
 mod failing_keys;
+mod flakiness;
 mod pace;
+mod probation;
+mod suspicion;
 #[cfg(test)]
 mod tests;
 
@@ -17,12 +21,13 @@ use std::time::Duration;
 
 use mosec_dispatch::AffinityKey;
 use mosec_types::ReplicaId;
-use mosec_types::peers::{Peers, Speed, Tally};
+use mosec_types::peers::{Peers, Pressure, Speed, Tally};
 use tokio::time::Instant;
 
 use self::detour::Detour;
 use self::doubt::Doubt;
 use self::failing_keys::FailingKeys;
+use self::flakiness::Flakiness;
 use self::pace::Pace;
 
 /// A replica is in doubt if bad inputs would cause its failures in a row with less than this probability.
@@ -41,6 +46,13 @@ const PEERS_TIMEOUT: Duration = Duration::from_secs(3);
 const URGENT_INTERVAL: Duration = Duration::from_millis(100);
 /// A key that keeps failing its trials works on other nodes if these have had this many successes, and no failure, in between.
 const CLEAN_RUN: u32 = 16;
+/// Time for which replicas on probation do not rely on other nodes, if none could take over.
+const ALONE_TIME: Duration = Duration::from_secs(5);
+/// A stage is overloaded if this share of its work expires in its queues. That is about what a probation saves.
+const OVERLOAD_SHARE: f64 = 0.02;
+/// Time for which replicas on probation help after an overload. Each attempt without them loses some requests.
+const OVERLOAD_TIME: Duration = Duration::from_secs(30);
+const REFUSAL: Fault = Fault::Status(429);
 
 /// The requests that a replica gets, in the order in which replicas are picked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,15 +73,29 @@ pub(crate) enum Fault {
     Crash,
 }
 
-/// The meaning of a response for its replica. A batch has the greatest verdict of its requests.
+/// The meaning of a response for its replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Verdict {
     /// For example an error of the client or of a callee.
     Neutral,
     /// The job has failed before. It raises no doubt, because one bad input would count several times.
     FailedRepeat,
+    /// An engine has responded with 429. It raises no doubt, because the engine may only be busy.
+    Refusal,
     Failure(Fault),
     Success,
+    /// Some requests of a batch have succeeded, and others have failed.
+    Mixed(Fault),
+}
+
+impl Verdict {
+    /// Returns the verdict of a batch that has requests with both.
+    pub(crate) fn and(self, other: Self) -> Self {
+        match (self.min(other), self.max(other)) {
+            (Self::Failure(fault), Self::Success) => Self::Mixed(fault),
+            (_, greater) => greater,
+        }
+    }
 }
 
 /// A batch or a connection that has ended.
@@ -99,6 +125,9 @@ pub(crate) struct Outliers {
     tally: Tally,
     /// The part of this node since its last report.
     unreported: Tally,
+    /// The same two for [`Peers::strict_tally`].
+    strict_tally: Tally,
+    strict_unreported: Tally,
     /// The time of that report, and whether it offered to take over. `None` once the next one is requested.
     reported: Option<(Instant, bool)>,
     last_success: Option<Instant>,
@@ -110,6 +139,9 @@ pub(crate) struct Outliers {
     rate: f64,
     measurement: Option<(Instant, u32)>,
     peers: Option<(Instant, Peers)>,
+    /// The ends of [`ALONE_TIME`] and [`OVERLOAD_TIME`].
+    alone_until: Option<Instant>,
+    overloaded_until: Option<Instant>,
     /// Whether each replica had full access and no doubt at the last review.
     is_calm: bool,
     /// Only for workers with `affinity`.
@@ -125,6 +157,7 @@ struct Record {
     /// Its failures while it was in doubt. They enter the tally if a success shows that inputs have caused them.
     withheld: u32,
     doubt: Option<Doubt>,
+    flakiness: Flakiness,
     detour: Detour,
     pace: Pace,
     /// [`Outliers::tally`] after its last success or trial, or at the start of the doubt.
@@ -139,8 +172,31 @@ impl Record {
         self.places > 0 && self.doubt.is_none()
     }
 
+    /// Returns whether it would take the requests of a replica that is slow or on probation.
+    fn is_steady(&self) -> bool {
+        self.is_trusted() && !self.flakiness.steps_aside()
+    }
+
     fn ejection(&self) -> Option<Ejection> {
-        self.doubt.as_ref()?.ejection
+        self.flakiness
+            .ejection()
+            .or_else(|| self.doubt.as_ref()?.ejection)
+    }
+
+    /// Returns `None` unless a probation keeps requests from the replica.
+    fn standing_on_probation(&mut self, now: Instant) -> Option<Standing> {
+        let probation = self.flakiness.probation.as_ref().filter(|it| it.steps_aside())?;
+        // A doubt needs fewer requests for an ejection.
+        if self.doubt.is_some() && probation.ejection.is_none() {
+            return None;
+        }
+        let detour = self.detour.review(probation.ejection.is_some(), true, now);
+        let (access, until) = probation.access(self.has_trial, now);
+        Some(Standing {
+            access: detour.map_or(access, |_| Access::Closed),
+            ejection: probation.ejection,
+            until: detour.or(until),
+        })
     }
 
     fn fails_unusually(&self, usual: f64) -> bool {
@@ -175,10 +231,38 @@ impl Outliers {
                     record.detour.record_failed_repeat(record.failures_in_a_row, now);
                 }
             }
-            Verdict::Success => self.record_success(replica, attempt, now),
+            Verdict::Refusal => self.record_strictly(replica, &attempt, Some(REFUSAL), now),
             Verdict::Failure(fault) => self.record_failure(replica, attempt, fault, now),
+            Verdict::Success => {
+                self.record_success(replica, attempt, now);
+                self.record_strictly(replica, &attempt, None, now);
+            }
+            Verdict::Mixed(fault) => {
+                self.record_success(replica, attempt, now);
+                self.record_strictly(replica, &attempt, Some(fault), now);
+            }
         }
         !self.is_calm
+    }
+
+    /// Records a result for [`flakiness`]. Failures in doubt are left out, so that one success ends an outage.
+    fn record_strictly(&mut self, replica: ReplicaId, attempt: &Attempt, fault: Option<Fault>, now: Instant) {
+        let Some(Record { flakiness, doubt, .. }) = self.replicas.get_mut(&replica) else {
+            return;
+        };
+        let result = match (fault, doubt) {
+            (None, _) => flakiness.record_success(self.strict_tally, now),
+            (Some(_), Some(doubt)) if flakiness.ejection().is_none() => {
+                if doubt.ejection.is_some() {
+                    flakiness.clear();
+                }
+                return;
+            }
+            (Some(fault), _) => flakiness.record_failure(attempt, fault, self.strict_tally, now),
+        };
+        self.is_calm &= fault.is_none() || flakiness.probation.is_none();
+        self.strict_tally += result;
+        self.strict_unreported += result;
     }
 
     fn record_success(&mut self, replica: ReplicaId, attempt: Attempt, now: Instant) {
@@ -213,6 +297,7 @@ impl Outliers {
     }
 
     fn record_failure(&mut self, replica: ReplicaId, mut attempt: Attempt, fault: Fault, now: Instant) {
+        let original = attempt;
         let has_neighbor = self
             .replicas
             .iter()
@@ -225,6 +310,9 @@ impl Outliers {
             if key.is_to_blame(record.last_success, now) {
                 // One is enough to show other nodes that a key fails here too.
                 self.unreported.failures = self.unreported.failures.max(1);
+                let result = record.flakiness.record_bad_input();
+                self.strict_tally += result;
+                self.strict_unreported += result;
                 return;
             }
             if let Some(doubt) = record.doubt.as_mut().filter(|_| attempt.access == Access::Trial) {
@@ -233,6 +321,7 @@ impl Outliers {
                 doubt.repeated += u32::from(std::mem::replace(&mut key.was_tried, true) && !works_elsewhere);
             }
         }
+        self.record_strictly(replica, &original, Some(fault), now);
         // The successes of other nodes arrive late, and all replicas may fail by now.
         let usual = if self.has_alternative() { self.usual } else { 1.0 };
         // The trial of an engine ignores affinity within the node, but not between nodes.
@@ -249,12 +338,8 @@ impl Outliers {
             }
             return;
         }
-        let failure = Tally {
-            successes: 0,
-            failures: 1,
-        };
-        self.tally += failure;
-        self.unreported += failure;
+        self.tally += Tally::FAILURE;
+        self.unreported += Tally::FAILURE;
         if record.fails_unusually(self.usual) {
             record.doubt = Some(Doubt::new(&attempt, self.tally, now));
             record.tried_at = self.tally;
@@ -325,10 +410,19 @@ impl Outliers {
         let is_slow = |record: &Record| fastest.is_some_and(|it| record.pace.is_slow(it));
         // If all become slow together, each is slow compared with the earlier speed of the others.
         let has_faster =
-            peers.can_take_over || self.replicas.values().any(|it| it.is_trusted() && !is_slow(it));
+            peers.can_take_over || self.replicas.values().any(|it| it.is_steady() && !is_slow(it));
+        let has_steady =
+            peers.can_take_over && !self.is_alone(now) || self.replicas.values().any(Record::is_steady);
+        let is_overloaded = self.overloaded_until > Some(now);
         self.is_calm = true;
         let standing = |&(replica, _): &(ReplicaId, u32)| {
             let record = self.replicas.entry(replica).or_default();
+            let may_rest = has_steady && !(is_overloaded && record.flakiness.is_useful());
+            record.flakiness.review(self.strict_tally, may_rest, now);
+            if may_rest && let Some(standing) = record.standing_on_probation(now) {
+                self.is_calm = false;
+                return standing;
+            }
             let others = self.tally.since(record.tried_at);
             let is_slow = is_slow(record);
             let until = record.doubt.as_ref().map(|it| it.rests_until(self.last_success));
@@ -363,8 +457,8 @@ impl Outliers {
         for record in self.replicas.values_mut() {
             record.places = 0;
             // The share of bad inputs may have grown since the doubt began.
-            if record.ejection().is_none() && !record.fails_unusually(self.usual) {
-                record.doubt = None;
+            if !record.fails_unusually(self.usual) {
+                record.doubt.take_if(|it| it.ejection.is_none());
             }
         }
         for &(replica, places) in ready {
@@ -384,14 +478,19 @@ impl Outliers {
         self.peers.is_some_and(|(_, it)| it.can_take_over) || self.replicas.values().any(Record::is_trusted)
     }
 
+    fn is_alone(&self, now: Instant) -> bool {
+        self.alone_until > Some(now)
+    }
+
     fn speeds(&self, now: Instant) -> impl Iterator<Item = Speed> + Clone {
-        let trusted = self.replicas.values().filter(|it| it.is_trusted());
-        trusted.filter_map(move |it| it.pace.speed(it.places, now))
+        let steady = self.replicas.values().filter(|it| it.is_steady());
+        steady.filter_map(move |it| it.pace.speed(it.places, now))
     }
 
     fn can_take_over(&self, now: Instant) -> bool {
         // Upstreams with little load prefer one node, so a replica on another may wait for its trial forever.
         let can_take_over = |record: &Record| match &record.doubt {
+            _ if record.flakiness.steps_aside() && !self.is_alone(now) => false,
             Some(_) if record.detour.needs_others(now) => false,
             Some(doubt) => doubt.is_stale(now) && doubt.is_trial_due(self.tally.since(record.tried_at), now),
             None => !record.is_spare && !record.detour.is_suspected(now),
@@ -424,6 +523,8 @@ impl Outliers {
             can_take_over,
             is_restarting: self.is_restarting(),
             tally: take(&mut self.unreported),
+            strict_tally: take(&mut self.strict_unreported),
+            pressure: Pressure::default(),
             rate: self.rate,
             speed: Speed::of_fastest(self.speeds(now)),
         }
@@ -436,6 +537,28 @@ impl Outliers {
             (self.last_success, self.last_working) = (Some(now), None);
             self.learn_inputs(peers.tally);
         }
+        self.strict_tally += peers.strict_tally;
+        // The node then offers to take over again, because a replica elsewhere may fail all of its requests.
+        let has_asked_in_vain = self.reported.is_some_and(|(_, offered)| !offered)
+            && !peers.can_take_over
+            && self.replicas.values().any(|it| it.flakiness.steps_aside());
+        // Nodes of release 0.4 do not report what a probation needs.
+        let is_incomparable = peers.tally.successes > 0 && peers.strict_tally.total() == 0;
+        if has_asked_in_vain || is_incomparable {
+            self.alone_until = Some(now + ALONE_TIME);
+        }
         self.peers = Some((now, peers));
+    }
+
+    pub(crate) fn has_probation(&self) -> bool {
+        self.replicas.values().any(|it| it.flakiness.probation.is_some())
+    }
+
+    /// Records the state of some or all queues of the stage. `capacity`: that of one queue.
+    pub(crate) fn record_pressure(&mut self, pressure: Pressure, capacity: u32, now: Instant) {
+        let rate = self.rate + self.peers.map_or(0.0, |(_, it)| it.rate);
+        if pressure.expired > OVERLOAD_SHARE * rate || pressure.queued > f64::from(capacity) / 2.0 {
+            self.overloaded_until = Some(now + OVERLOAD_TIME);
+        }
     }
 }

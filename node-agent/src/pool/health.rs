@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use mosec_types::peers::Peers;
+use mosec_types::peers::{Peers, Pressure};
 use mosec_types::{ReplicaId, RequestId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -94,7 +94,17 @@ impl Pool {
             self.windows.invite(self.stage);
         }
         self.health.outliers.lock().set_peers(peers, Instant::now());
+        self.record_pressure(peers.pressure);
         self.review_soon();
+    }
+
+    pub(crate) fn has_probation(&self) -> bool {
+        self.health.outliers.lock().has_probation()
+    }
+
+    pub(crate) fn record_pressure(&self, pressure: Pressure) {
+        let mut outliers = self.health.outliers.lock();
+        outliers.record_pressure(pressure, self.spec.capacity, Instant::now());
     }
 
     pub(crate) fn review_soon(&self) {

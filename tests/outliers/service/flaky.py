@@ -1,6 +1,7 @@
 """Replicas of each kind. One fails while the file in its variable `FAULT` exists, in the way that the file names."""
 
 import asyncio
+import itertools
 import os
 import sys
 import time
@@ -12,6 +13,8 @@ from typing import Any
 
 from mosec import Handle, Worker
 
+REQUESTS = itertools.count()
+
 
 def fault() -> str:
     try:
@@ -20,12 +23,17 @@ def fault() -> str:
         return ""
 
 
+def raises(kind: str) -> bool:
+    """With the fault `flaky`, three of ten requests fail, but never two in a row."""
+    return kind == "raise" or (kind == "flaky" and next(REQUESTS) % 10 in (0, 3, 7))
+
+
 def work(item: Any) -> str:
     """Returns the name of the replica's file."""
     if item == "bad":
         raise KeyError("a bad input")
     kind = fault()
-    if kind == "raise":
+    if raises(kind):
         raise RuntimeError("the device is lost")
     if kind == "crash":
         os._exit(7)
@@ -36,6 +44,13 @@ def work(item: Any) -> str:
 class Batches(Worker):
     def forward(self, items: Any) -> Any:
         return [work(item) for item in items]
+
+
+class Items(Worker):
+    """Fails only the first item of each batch with several."""
+
+    def forward(self, items: Any) -> Any:
+        return [RuntimeError("the device is lost") if fault() and len(items) > 1 else "done", *items[1:]]
 
 
 class Stream(Worker):
@@ -72,7 +87,8 @@ class Engine(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["content-length"]))
-        self.do_GET(500 if fault() or b"bad" in body else 200)
+        kind = fault()
+        self.do_GET(int(kind) if kind.isdigit() else 500 if raises(kind) or b"bad" in body else 200)
 
 
 if __name__ == "__main__":

@@ -93,6 +93,7 @@ impl Api {
     fn exchange_peers(&self, node: &NodeId, reports: Vec<proto::StagePeers>) -> Vec<proto::StagePeers> {
         let now = tokio::time::Instant::now().into_std();
         let others = self.leadership.modify(|state| {
+            state.peers.update_pressure(state.loads.all_recent(now), now);
             let exchange = |(stage, own)| Some((stage, state.peers.exchange(node, stage, own, now)?).into());
             reports
                 .into_iter()

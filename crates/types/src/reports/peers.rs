@@ -1,11 +1,15 @@
 //! The results with which a node compares its replicas of a stage (ADR 77). The leader passes them between the nodes.
 
+use super::recent::StageWork;
+
 /// The replicas of a stage that are not in doubt: those of one node in its heartbeat, and those of all other nodes in the
 /// response.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub struct Peers {
     /// The batches since the previous message.
     pub tally: Tally,
+    /// The same, but a batch has failed if any of its requests has failed or was refused. Empty from release 0.4.
+    pub strict_tally: Tally,
     /// Whether one of the replicas would take the requests of another.
     pub can_take_over: bool,
     /// Whether one of the replicas restarts, and will then take the repeats of jobs.
@@ -14,6 +18,25 @@ pub struct Peers {
     pub rate: f64,
     /// `None` until a replica has been measured.
     pub speed: Option<Speed>,
+    /// Only in responses.
+    pub pressure: Pressure,
+}
+
+/// The recent state of the queues of a stage.
+#[derive(Debug, Clone, Copy, PartialEq, Default)]
+pub struct Pressure {
+    /// Mean number of waiting requests.
+    pub queued: f64,
+    /// Requests per second that expire before a replica starts them.
+    pub expired: f64,
+}
+
+impl Pressure {
+    /// Adds the rates of one process.
+    pub fn add(&mut self, rates: &StageWork) {
+        self.queued += rates.queued;
+        self.expired += rates.expired;
+    }
 }
 
 /// Numbers of batches. They wrap around.
@@ -24,6 +47,15 @@ pub struct Tally {
 }
 
 impl Tally {
+    pub const SUCCESS: Self = Self {
+        successes: 1,
+        failures: 0,
+    };
+    pub const FAILURE: Self = Self {
+        successes: 0,
+        failures: 1,
+    };
+
     pub fn total(self) -> u32 {
         self.successes.saturating_add(self.failures)
     }

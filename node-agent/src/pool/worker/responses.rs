@@ -78,10 +78,7 @@ impl Worker {
         let is_given_back =
             |item: &ResponseItem| item.code == ErrorCode::Draining.to_wire() && pool.may_retry();
         let given_back: Vec<_> = results.extract_if(.., |(_, item)| is_given_back(item)).collect();
-        let (verdict, affinity) = pool.judge_results(&results, turns.time);
-        if verdict > batch.verdict {
-            (batch.verdict, batch.affinity) = (verdict, affinity);
-        }
+        pool.judge_results(&results, turns.time, batch);
         batch.not_run += given_back.len();
         batch.record_results(&results, round_trip, turns);
         let has_run = batch.kept() > 0;

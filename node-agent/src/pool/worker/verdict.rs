@@ -9,7 +9,7 @@ use mosec_types::{ErrorCode, RequestId};
 use tokio::time::Instant;
 
 use super::Worker;
-use super::batch::{BatchPlace, QueuedRequest};
+use super::batch::{BatchPlace, QueuedRequest, WorkerBatch};
 use super::response_ends::parse_status;
 use crate::outliers::{Attempt, Fault, Verdict};
 use crate::pool::Pool;
@@ -45,7 +45,7 @@ impl BatchPlace {
         let time = now - started;
         let verdict = match mark_repeat(request, pool.judge(id, status, time)) {
             // Bad inputs of one session cannot move to another replica, and a restart would end all other sessions.
-            Verdict::Failure(_) if request.session().is_some() => Verdict::Neutral,
+            Verdict::Refusal | Verdict::Failure(_) if request.session().is_some() => Verdict::Neutral,
             verdict => verdict,
         };
         // The client decides how long a WebSocket lasts, so this time does not show the speed of the replica.
@@ -88,18 +88,19 @@ impl Worker {
 }
 
 impl Pool {
-    /// Judges results from a ring, and returns the key of the deciding one. `time`: the duration of their batch so far.
+    /// Adds results from a ring to the verdict of their `batch`, and to the key of the deciding one. `time`: the duration of
+    /// the batch so far.
     pub(super) fn judge_results(
         &self,
         results: &[(QueuedRequest, ResponseItem)],
         time: Duration,
-    ) -> (Verdict, Option<AffinityKey>) {
-        let mut greatest = (Verdict::Neutral, None);
+        batch: &mut WorkerBatch,
+    ) {
         for (QueuedRequest { request, .. }, item) in results {
             let is_too_late =
                 || time > self.spec.declared_timeout(request.route) && request.deadline <= Instant::now();
             let status = match ErrorCode::from_wire(item.code).unwrap_or(ErrorCode::Internal) {
-                ErrorCode::Ok if !is_too_late() => return (Verdict::Success, request.affinity),
+                ErrorCode::Ok if !is_too_late() => Ok(200),
                 ErrorCode::Ok | ErrorCode::Cancelled => Err(Fault::Timeout),
                 ErrorCode::Response => Ok(parse_status(&item.payload.prefix(3).to_bytes()).unwrap_or(500)),
                 // For example, the shared memory is full.
@@ -107,11 +108,11 @@ impl Pool {
                 code => Ok(code.http_status()),
             };
             let verdict = mark_repeat(request, self.judge(request.id, status, time));
-            if verdict > greatest.0 {
-                greatest = (verdict, request.affinity);
+            if verdict > batch.verdict {
+                batch.affinity = request.affinity;
             }
+            batch.verdict = batch.verdict.and(verdict);
         }
-        greatest
     }
 
     /// `time`: the time for which the replica had the request.
@@ -119,6 +120,7 @@ impl Pool {
         let fault = match status {
             Ok(101..400) => return Verdict::Success,
             Ok(408) => Fault::Timeout,
+            Ok(429) if self.has_engines() => return Verdict::Refusal,
             Ok(status @ 500..) => Fault::Status(status),
             Ok(_) => return Verdict::Neutral,
             Err(fault) => fault,

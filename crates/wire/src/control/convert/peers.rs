@@ -1,7 +1,7 @@
 //! Conversions of the results that nodes compare.
 
 use mosec_types::StageKey;
-use mosec_types::peers::{Peers, Speed, Tally};
+use mosec_types::peers::{Peers, Pressure, Speed, Tally};
 
 use crate::control::proto;
 
@@ -11,6 +11,10 @@ impl From<(StageKey, Peers)> for proto::StagePeers {
             stage: Some(stage.into()),
             successes: peers.tally.successes,
             failures: peers.tally.failures,
+            strict_successes: peers.strict_tally.successes,
+            strict_failures: peers.strict_tally.failures,
+            queued: peers.pressure.queued,
+            expired: peers.pressure.expired,
             can_take_over: peers.can_take_over,
             is_restarting: peers.is_restarting,
             rate: peers.rate,
@@ -29,16 +33,23 @@ impl proto::StagePeers {
             rate,
             seconds,
             capacity,
+            queued,
+            expired,
             ..
         } = self;
         let peers = Peers {
             tally: Tally { successes, failures },
+            strict_tally: Tally {
+                successes: self.strict_successes,
+                failures: self.strict_failures,
+            },
+            pressure: Pressure { queued, expired },
             can_take_over: self.can_take_over,
             is_restarting: self.is_restarting,
             rate,
             speed: (seconds > 0.0).then_some(Speed { seconds, capacity }),
         };
-        let is_valid = [rate, seconds, capacity]
+        let is_valid = [rate, seconds, capacity, queued, expired]
             .iter()
             .all(|it| it.is_finite() && *it >= 0.0);
         is_valid.then_some((self.stage?.to_key()?, peers))

@@ -1,5 +1,7 @@
 //! Runs the policy for the nodes of a stage in virtual time.
 
+mod flaky;
+
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -9,7 +11,7 @@ const SEEDS: u64 = 24;
 const SECOND: Duration = Duration::from_secs(1);
 const FAILURE: Verdict = Verdict::Failure(Fault::Status(500));
 
-/// Four replicas on one, two or four nodes. Their requests end at once, but report a duration.
+/// Up to four replicas, by default on one, two or four nodes. Their requests end at once, but report a duration.
 struct Stage {
     nodes: Vec<Node>,
     now: Instant,
@@ -29,6 +31,7 @@ struct Node {
     heartbeat: Instant,
     report: Peers,
     unseen: Tally,
+    strict_unseen: Tally,
 }
 
 #[derive(Debug, Default)]
@@ -46,15 +49,20 @@ impl Run {
 
 impl Stage {
     fn new(seed: u64) -> Self {
+        Self::with_layout(seed, 4, 1 << (seed % 3))
+    }
+
+    fn with_layout(seed: u64, replicas: usize, per_node: usize) -> Self {
         println!("seed {seed}");
         let (mut rng, now) = (StdRng::seed_from_u64(seed), Instant::now());
-        let replicas = [0, 1, 2, 3].map(|id| (ReplicaId(id), 1));
-        let nodes = replicas.chunks(1 << (seed % 3)).map(|ready| Node {
+        let all = [0, 1, 2, 3].map(|id| (ReplicaId(id), 1));
+        let nodes = all[..replicas].chunks(per_node).map(|ready| Node {
             outliers: Outliers::default(),
             ready: ready.to_vec(),
             heartbeat: now + SECOND.mul_f64(rng.random()),
             report: Peers::default(),
             unseen: Tally::default(),
+            strict_unseen: Tally::default(),
         });
         let mut stage = Self {
             nodes: nodes.collect(),
@@ -81,7 +89,7 @@ impl Stage {
             let index = replica.0 as usize;
             let verdict = respond(index);
             run.requests[index] += 1;
-            run.failures += u32::from(verdict == FAILURE);
+            run.failures += u32::from(verdict != Verdict::Success);
             let attempt = Attempt {
                 verdict,
                 access,
@@ -124,12 +132,15 @@ impl Stage {
         let mut node = self.nodes.remove(index);
         node.heartbeat = self.now + SECOND;
         node.report = node.outliers.report(self.now);
-        self.nodes
-            .iter_mut()
-            .for_each(|it| it.unseen += node.report.tally);
+        for other in &mut self.nodes {
+            other.unseen += node.report.tally;
+            other.strict_unseen += node.report.strict_tally;
+        }
         let others = self.nodes.iter().map(|it| it.report);
         let peers = Peers {
             tally: std::mem::take(&mut node.unseen),
+            strict_tally: std::mem::take(&mut node.strict_unseen),
+            pressure: Pressure::default(),
             can_take_over: !node.report.can_take_over && others.clone().any(|it| it.can_take_over),
             is_restarting: others.clone().any(|it| it.is_restarting),
             rate: others.clone().map(|it| it.rate).sum(),

@@ -1,0 +1,216 @@
+//! Replicas that fail or refuse only some of their requests.
+
+use super::*;
+
+const MIXED: Verdict = Verdict::Mixed(Fault::Status(500));
+
+/// Three replicas on one or three nodes, with 100 requests per second.
+fn three(seed: u64) -> (Stage, StdRng) {
+    let mut stage = Stage::with_layout(seed, 3, [1, 3][seed as usize % 2]);
+    stage.rate = 100.0;
+    (stage, StdRng::seed_from_u64(!seed))
+}
+
+fn ejection(stage: &Stage) -> Option<Ejection> {
+    stage.nodes[0].outliers.replicas[&ReplicaId(0)].ejection()
+}
+
+fn verdict_if(is_bad: bool, verdict: Verdict) -> Verdict {
+    if is_bad { verdict } else { Verdict::Success }
+}
+
+/// Prints the worst figures of all seeds with `--nocapture`.
+#[test]
+fn a_flaky_replica_is_avoided_and_named_until_it_recovers() {
+    for (verdict, rate) in [(FAILURE, 0.1), (FAILURE, 0.3), (FAILURE, 0.6), (MIXED, 0.3)] {
+        let (mut worst_share, mut latest) = (0.0_f64, 0_usize);
+        for seed in 0..SEEDS {
+            let (mut stage, mut rng) = three(seed);
+            let mut respond = |replica| verdict_if(replica == 0 && rng.random_bool(rate), verdict);
+            stage.run(4, &mut respond);
+            let runs = [(); 30].map(|()| stage.run(1, &mut respond));
+            let requests: u32 = runs.iter().flat_map(|it| it.requests).sum();
+            let failures: u32 = runs.iter().map(|it| it.failures).sum();
+            worst_share = worst_share.max(f64::from(failures) / f64::from(requests));
+            let named = runs.iter().position(|it| it.was_ejected[0]).expect("never named");
+            latest = latest.max(5 + named);
+            assert!(runs.iter().all(|it| it.was_ejected[1..] == [false; 3]));
+
+            stage.prefers_first = false;
+            stage.run(20, |_| Verdict::Success);
+            let run = stage.run(4, |_| Verdict::Success);
+            assert!(!run.was_ejected[0] && run.share(run.requests[0]) > 0.2, "{run:?}");
+        }
+        println!(
+            "{verdict:?} at {rate}: {:.2} % fail, named within {latest} s",
+            100.0 * worst_share
+        );
+        assert!(worst_share < 0.02, "{verdict:?} at {rate}");
+    }
+}
+
+#[test]
+fn a_flaky_replica_is_found_among_a_few_bad_inputs_and_restarted() {
+    for seed in 0..SEEDS {
+        let (mut stage, mut rng) = three(seed);
+        let run = stage.run(60, |replica| {
+            fails_if(rng.random_bool([0.3, 0.02, 0.02][replica]))
+        });
+        assert_eq!(run.was_ejected, [true, false, false, false]);
+        assert!(ejection(&stage).unwrap().restarts > 0);
+    }
+}
+
+#[test]
+fn bad_inputs_leave_all_replicas_in_use() {
+    for rate in [0.01, 0.05, 0.3, 0.6] {
+        for seed in 0..SEEDS {
+            let (mut stage, mut rng) = three(seed);
+            stage.affinity = (seed % 3 == 0).then(|| mosec_dispatch::affinity::key_of(b"tenant"));
+            let run = stage.run(40, |_| fails_if(rng.random_bool(rate)));
+            assert_eq!(run.was_ejected, [false; 4], "{rate}");
+            let is_even = run.requests[..3].iter().all(|&count| run.share(count) > 0.25);
+            assert!(is_even || stage.prefers_first, "{rate} {run:?}");
+        }
+    }
+}
+
+#[test]
+fn bad_inputs_that_follow_one_replica_do_not_eject_it() {
+    // Each third request is bad, and goes to the first replica unless that is closed.
+    let all = [0, 1, 2].map(|id| (ReplicaId(id), 1));
+    let (mut outliers, mut now) = (Outliers::default(), Instant::now());
+    for number in 0..10_000_usize {
+        now += Duration::from_millis(10);
+        let standings = outliers.review(&all, now);
+        let mut choices = (0..3).map(|step| (number + step) % 3);
+        let index = choices
+            .find(|&it| standings[it].access != Access::Closed)
+            .unwrap();
+        let verdict = verdict_if(number % 3 == 0, MIXED);
+        outliers.record(all[index].0, attempt(verdict, standings[index].access, 0), now);
+        assert_eq!(outliers.ejected(), 0);
+    }
+}
+
+#[test]
+fn a_flaky_replica_takes_over_from_a_broken_one() {
+    for seed in 0..SEEDS {
+        let (mut stage, mut rng) = (Stage::with_layout(seed, 2, 1 + seed as usize % 2), three(seed).1);
+        stage.rate = 100.0;
+        stage.run(20, |replica| fails_if(replica == 0 && rng.random_bool(0.2)));
+        let mut respond = |replica| fails_if(replica == 1 || rng.random_bool(0.2));
+        stage.run(5, &mut respond);
+        let run = stage.run(30, &mut respond);
+        assert!(run.share(run.requests[1]) < 0.1, "{run:?}");
+    }
+}
+
+#[test]
+fn an_overloaded_stage_uses_a_replica_that_mostly_succeeds() {
+    let expiring = Pressure {
+        queued: 0.0,
+        expired: 10.0,
+    };
+    let waiting = |queued| Pressure { queued, expired: 0.0 };
+    for (rate, pressure, is_used) in [
+        (0.1, expiring, true),
+        (0.1, waiting(1000.0), true),
+        (0.1, waiting(100.0), false),
+        (0.9, expiring, false),
+    ] {
+        let (mut stage, mut rng) = three(1);
+        let mut respond = |replica| verdict_if(replica == 0 && rng.random_bool(rate), MIXED);
+        assert!(stage.run(30, &mut respond).was_ejected[0]);
+        stage.nodes[0].outliers.record_pressure(pressure, 1024, stage.now);
+        let run = stage.run(20, &mut respond);
+        assert_eq!(run.share(run.requests[0]) > 0.3, is_used, "{rate} {pressure:?}");
+        stage.run(15, &mut respond);
+        let run = stage.run(20, &mut respond);
+        assert!(run.share(run.failures) < 0.02, "{run:?}");
+    }
+}
+
+#[test]
+fn an_engine_that_refuses_is_avoided_and_named_only_after_a_minute_without_a_success() {
+    for rate in [0.5, 1.0] {
+        for seed in 0..SEEDS / 2 {
+            let (mut stage, mut rng) = three(seed);
+            let mut respond = |replica| verdict_if(replica == 0 && rng.random_bool(rate), Verdict::Refusal);
+            stage.run(4, &mut respond);
+            let run = stage.run(50, &mut respond);
+            assert!(run.share(run.failures) < 0.02 && !run.was_ejected[0], "{run:?}");
+            stage.run(50, &mut respond);
+            assert_eq!(ejection(&stage).map(|it| it.restarts), (rate == 1.0).then_some(0));
+        }
+    }
+}
+
+#[test]
+fn if_all_engines_refuse_all_keep_their_requests() {
+    for rates in [[1.0; 3], [0.5; 3], [0.6, 0.4, 0.4]] {
+        for seed in 0..SEEDS / 2 {
+            let (mut stage, mut rng) = three(seed);
+            stage.prefers_first = false;
+            let run = stage.run(70, |replica| {
+                verdict_if(rng.random_bool(rates[replica]), Verdict::Refusal)
+            });
+            assert_eq!(run.was_ejected, [false; 4]);
+            assert!(
+                run.requests[..3].iter().all(|&count| run.share(count) > 0.25),
+                "{run:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn each_failure_of_a_replica_with_many_connections_lengthens_its_rest() {
+    let (mut outliers, mut now) = (Outliers::default(), Instant::now());
+    let (mut requests, mut failures) = (0_u32, 0);
+    for _ in 0..1000 {
+        now += Duration::from_millis(100);
+        let standings = outliers.review(&PAIR, now);
+        for (index, Standing { access, .. }) in standings.into_iter().enumerate() {
+            let count = match access {
+                Access::Trial => 1,
+                Access::Full | Access::LastChoice => 32,
+                Access::Closed => 0,
+            };
+            for _ in 0..count {
+                requests += 1;
+                let is_bad = index == 0 && requests.is_multiple_of(3);
+                failures += u32::from(is_bad);
+                outliers.record(PAIR[index].0, attempt(fails_if(is_bad), access, requests), now);
+            }
+        }
+    }
+    assert!(failures * 50 < requests, "{failures} of {requests}");
+    assert_eq!(outliers.ejected(), 1);
+}
+
+#[test]
+fn a_replica_does_not_rest_for_nodes_whose_results_are_unknown() {
+    for is_current in [true, false] {
+        let (mut outliers, now) = (Outliers::default(), Instant::now());
+        outliers.review(&PAIR[..1], now);
+        for _ in 0..4 {
+            outliers.record(PAIR[0].0, attempt(Verdict::Refusal, Access::Full, 0), now);
+        }
+        let peers = Peers {
+            tally: Tally::SUCCESS,
+            strict_tally: if is_current {
+                Tally::SUCCESS
+            } else {
+                Tally::default()
+            },
+            can_take_over: true,
+            ..Peers::default()
+        };
+        outliers.set_peers(peers, now);
+        assert_eq!(
+            outliers.review(&PAIR[..1], now)[0].access == Access::Closed,
+            is_current
+        );
+    }
+}
