@@ -83,6 +83,38 @@ def test_backlog_starts_a_stopped_pipeline_and_is_counted_once(cluster: Cluster,
     wait_for_activity(cluster, "stopped")
 
 
+def test_jobs_use_the_replicas_that_a_stopping_gateway_leaves(cluster: Cluster) -> None:
+    cluster.start_member()
+    cluster.start_agent(1)
+    stopping = cluster.start_gateway(1, "--job-store=jobs.db", "--job-drain=10m")
+    cluster.wait_until_ready()
+    cluster.deploy(pipeline({"replicas": 4}))
+    jobs = [HeldJob(cluster)]
+    jobs[0].wait_until_started()
+    cluster.start_gateway(2, "--job-store=jobs.db")
+    cluster.wait_until_ready()
+    stopping.process.terminate()
+    url = cluster.urls.pop(0)
+    cluster.wait_until(lambda: fetch(f"{url}/healthz").status == 503, "the drain")
+    cluster.wait_until(lambda: fetch(f"{cluster.url}/healthz?route=/p").status == 200, "the route")
+    jobs += [HeldJob(cluster) for _ in range(3)]
+    for job in jobs:
+        job.wait_until_started()
+    for job in jobs:
+        job.finish()
+    cluster.daemons.pop("gateway-1").result()
+
+
+def test_status_names_the_limit_that_keeps_jobs_from_idle_replicas(cluster: Cluster) -> None:
+    start(cluster)
+    cluster.deploy(pipeline({"replicas": 2}, routes=[{"path": "/p", "jobs": {"parallel": 1}}]))
+    jobs = [HeldJob(cluster) for _ in range(2)]
+    cluster.wait_until(lambda: "`jobs.parallel` is 1" in cluster.mosectl("status"), "the advice")
+    for job in jobs:
+        job.finish()
+    cluster.wait_until(lambda: not serving(cluster)["advice"], "the end of the advice")
+
+
 @pytest.mark.long
 def test_backlog_adds_replicas_until_it_has_ended(cluster: Cluster) -> None:
     start(cluster)

@@ -240,6 +240,14 @@ pub struct Backlog {
     pub oldest: Duration,
 }
 
+/// The other gateways that have claimed jobs of a route.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct OtherRunners {
+    pub gateways: usize,
+    /// The jobs and lines that they have claimed together.
+    pub jobs: usize,
+}
+
 /// A notification that has not been delivered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Webhook {

@@ -24,7 +24,9 @@ use self::writer::{Reply, Write};
 use crate::counters::{self, Counter};
 use crate::error::{Error, Result};
 use crate::hold::{Claim, Hold};
-use crate::job::{Backlog, Job, NewJob, Outcome, Removed, Response, Retry, Status, Submitted, Webhook};
+use crate::job::{
+    Backlog, Job, NewJob, OtherRunners, Outcome, Removed, Response, Retry, Status, Submitted, Webhook,
+};
 use crate::location::Location;
 use crate::sql::{Db, Tx, params};
 use crate::tables::claim::{self, Demand};
@@ -205,8 +207,8 @@ impl Store {
         self.shared.work.notified().await;
     }
 
-    /// Counts for each route the other gateways that have claimed jobs of it.
-    pub async fn other_runners(&self) -> Result<HashMap<String, usize>> {
+    /// Counts for each route the other gateways that have claimed jobs of it, and these jobs.
+    pub async fn other_runners(&self) -> Result<HashMap<String, OtherRunners>> {
         claim::other_runners(self.db(), self.shared.runner).await
     }
 

@@ -149,7 +149,10 @@ async fn gateways_that_start_together_share_tables_keys_and_jobs() -> Result<()>
             (7, 7)
         );
         for (store, own) in stores.iter().zip(&claims) {
-            let others = 3 - usize::from(!own.is_empty());
+            let others = crate::OtherRunners {
+                gateways: 3 - usize::from(!own.is_empty()),
+                jobs: 7 - own.len(),
+            };
             assert_eq!(store.other_runners().await?, [("a".into(), others)].into());
         }
         Ok(())

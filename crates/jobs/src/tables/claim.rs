@@ -8,7 +8,7 @@ use super::end::{self, Entry};
 use super::{PAGE_ROWS, limit_bytes};
 use crate::error::Result;
 use crate::hold::{Claim, Fence, Hold};
-use crate::job::{Message, Outcome, time_between};
+use crate::job::{Message, OtherRunners, Outcome, time_between};
 use crate::sql::{Db, Tx, Value, first_int, millis, params};
 
 /// The jobs of a gateway that has been silent for this many milliseconds do not hold back others.
@@ -116,14 +116,15 @@ pub(crate) async fn read_requests(db: &Db, mut claims: Vec<Claim>) -> Result<Vec
     Ok(claims)
 }
 
-pub(crate) async fn other_runners(db: &Db, runner: i64) -> Result<HashMap<String, usize>> {
-    let sql = "SELECT route, count(DISTINCT runner) FROM mosec_jobs WHERE status = 'running' AND runner <> $1
+pub(crate) async fn other_runners(db: &Db, runner: i64) -> Result<HashMap<String, OtherRunners>> {
+    let sql = "SELECT route, count(DISTINCT runner), count(*) FROM mosec_jobs WHERE status = 'running' AND runner <> $1
         AND runner IN (SELECT id FROM mosec_runners WHERE renewed > $2) GROUP BY route";
     let rows = db.read(sql, params![runner, db.now().await? - SILENT]).await?;
-    Ok(rows
-        .iter()
-        .map(|row| (row.text(0), row.int(1) as usize))
-        .collect())
+    let by_route = rows.iter().map(|row| {
+        let (gateways, jobs) = (row.int(1) as usize, row.int(2) as usize);
+        (row.text(0), OtherRunners { gateways, jobs })
+    });
+    Ok(by_route.collect())
 }
 
 /// Records when workers have begun these attempts. Ignores those that have ended.

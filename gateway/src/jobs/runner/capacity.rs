@@ -1,16 +1,18 @@
 //! Reads the current capacity of a route from the topology and from the queue of its first stage.
 
+use mosec_jobs::OtherRunners;
+
 use super::pace::Capacity;
 use crate::jobs::template;
 use crate::routing::Router;
 use crate::routing::route::Route;
 
 /// Returns `None` if no job should start. The leader starts a stopped pipeline when it learns of its backlog.
-pub(super) fn of(router: &Router, route: &Route, runners: usize) -> Option<Capacity> {
-    let own = of_revision(router, route, runners)?;
+pub(super) fn of(router: &Router, route: &Route, others: OtherRunners) -> Option<Capacity> {
+    let own = of_revision(router, route, others)?;
     // In a rolling update, jobs run on the replicas of both revisions.
     let other = router.other_in_steps(route);
-    let Some(other) = other.and_then(|it| of_revision(router, &it, runners)) else {
+    let Some(other) = other.and_then(|it| of_revision(router, &it, others)) else {
         return Some(own);
     };
     Some(Capacity {
@@ -22,7 +24,7 @@ pub(super) fn of(router: &Router, route: &Route, runners: usize) -> Option<Capac
     })
 }
 
-fn of_revision(router: &Router, route: &Route, runners: usize) -> Option<Capacity> {
+fn of_revision(router: &Router, route: &Route, others: OtherRunners) -> Option<Capacity> {
     let (pipeline, gate) = (&route.pipeline, router.gates.get(&route.pipeline.name));
     if route.unmet_feature.is_some()
         || !router.can_serve(route)
@@ -60,7 +62,8 @@ fn of_revision(router: &Router, route: &Route, runners: usize) -> Option<Capacit
             .map(|most| most as usize),
         has_connections: route.has_connections(),
         may_repeat: !route.has_at_most_once_stage(),
-        runners,
+        runners: 1 + others.gateways,
+        claimed_by_others: others.jobs,
         is_saturated: first.queued_clients() >= batch,
     })
 }

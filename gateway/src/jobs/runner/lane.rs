@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use mosec_dispatch::sharing::SHORT;
-use mosec_jobs::{Claim, Error, Retry, Store};
+use mosec_jobs::{Claim, Error, OtherRunners, Retry, Store};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -44,8 +45,7 @@ pub(super) struct Common {
 /// The counts that a lane and the runner exchange.
 #[derive(Default)]
 pub(super) struct Figures {
-    /// Number of other gateways that have claimed jobs of the queue.
-    pub(super) other_runners: AtomicUsize,
+    pub(super) other_runners: Mutex<OtherRunners>,
     /// Number of jobs that this gateway repeats after an error.
     pub(super) suspects: AtomicUsize,
 }
@@ -173,11 +173,8 @@ impl Lane {
         self.pace
             .record_responses(route.metrics.responses_to_clients(), now);
         self.pace.record_round_trip(self.common.store.round_trip());
-        capacity::of(
-            router,
-            &route,
-            1 + self.figures.other_runners.load(Ordering::Relaxed),
-        )
+        let others = *self.figures.other_runners.lock();
+        capacity::of(router, &route, others)
     }
 
     fn advance(&mut self) {

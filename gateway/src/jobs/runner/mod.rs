@@ -151,8 +151,7 @@ impl Runner<'_> {
         }
         let others = common.store.other_runners().await?;
         for (queue, state) in &self.queues {
-            let count = others.get(&queue.name()).copied().unwrap_or(0);
-            state.figures.other_runners.store(count, Ordering::Relaxed);
+            *state.figures.other_runners.lock() = others.get(&queue.name()).copied().unwrap_or_default();
         }
         let backlogs = self.wake_lanes().await?;
         let applied = self.apply(&backlogs).await;

@@ -46,6 +46,8 @@ pub(super) struct Capacity {
     pub(super) may_repeat: bool,
     /// This gateway, and the others that have jobs of the route.
     pub(super) runners: usize,
+    /// Number of jobs that these others have.
+    pub(super) claimed_by_others: usize,
     /// Whether a full batch of clients waits. Fewer only wait for their batch to fill, which light traffic does all the time.
     pub(super) is_saturated: bool,
 }
@@ -53,8 +55,14 @@ pub(super) struct Capacity {
 impl Capacity {
     /// Returns this gateway's part of a number of jobs, in whole batches.
     fn share_of(&self, jobs: usize) -> usize {
-        let batch = self.batch.max(self.later_batch);
-        jobs.div_ceil(self.runners).next_multiple_of(batch).min(jobs)
+        self.share_in_steps(jobs, self.batch.max(self.later_batch))
+    }
+
+    /// Returns an equal part, or all that the others leave. They may be stopping, or reach only some of the nodes.
+    fn share_in_steps(&self, jobs: usize, step: usize) -> usize {
+        let equal = jobs.div_ceil(self.runners).next_multiple_of(step).min(jobs);
+        let left = jobs.saturating_sub(self.claimed_by_others);
+        equal.max(left - left % step)
     }
 
     /// Rounds down to whole batches, unless no running job could make more room.
@@ -69,7 +77,7 @@ impl Capacity {
     /// Returns how many lines may run. They leave a quarter of the connections to single jobs and clients.
     fn max_lines(&self) -> usize {
         match self.has_connections {
-            true => (self.slots - self.slots / 4).div_ceil(self.runners),
+            true => self.share_in_steps(self.slots - self.slots / 4, 1),
             false => usize::MAX,
         }
     }
@@ -301,6 +309,7 @@ mod tests {
             has_connections: false,
             may_repeat: true,
             runners: 1,
+            claimed_by_others: 0,
             is_saturated: false,
         }
     }
@@ -395,11 +404,40 @@ mod tests {
                 batch: 1,
                 later_batch: 8,
                 runners,
+                claimed_by_others: (runners - 1) * 16,
                 ..capacity(replicas, 8)
             };
             pace.decide(&capacity, lines(99, 0), now).start.lines
         };
         assert_eq!([(1, 1), (3, 1), (1, 2), (3, 2)].map(starts), [16, 32, 8, 16]);
+    }
+
+    #[test]
+    fn a_gateway_uses_the_replicas_that_the_others_leave() {
+        let now = Instant::now();
+        let with_other = |claimed_by_others, capacity| Capacity {
+            runners: 2,
+            claimed_by_others,
+            ..capacity
+        };
+        let mut short = after_jobs_of(100, now);
+        short.record_responses(1, now);
+        for pace in [Pace::default(), short] {
+            let starts = |capacity| pace.decide(&capacity, lines(99, 0), now).start.lines;
+            assert_eq!(
+                [1, 4, 8].map(|it| starts(with_other(it, capacity(8, 1)))),
+                [7, 4, 4]
+            );
+            assert_eq!(
+                [1, 4, 8].map(|it| starts(with_other(it, capacity(4, 4)))),
+                [12, 12, 8]
+            );
+            let engine = Capacity {
+                has_connections: true,
+                ..capacity(8, 1)
+            };
+            assert_eq!([1, 3].map(|it| starts(with_other(it, engine))), [5, 3]);
+        }
     }
 
     #[test]
@@ -444,6 +482,7 @@ mod tests {
                 may_repeat: below(4) > 0,
                 later_batch: 1 + below(9),
                 runners: 1 + below(3),
+                claimed_by_others: below(30),
                 is_saturated: below(3) == 0,
                 ..capacity(1 + below(5), 1 + below(5))
             };
