@@ -159,8 +159,8 @@ impl Service {
 /// Reports the request counts of revisions, the load and the state of the links to the control plane, until `stop` is
 /// cancelled. The reports also show that this gateway is running.
 ///
-/// The control plane responds with the stages that have no ready worker. Lost reports are not repeated,
-/// because each report contains all counts since the start.
+/// The control plane responds with the stages that have no ready worker, and with shares of the limits of keys. Lost
+/// reports are not repeated, because each report contains all counts since the start.
 async fn report_periodically(
     control: ControlClient,
     metrics_port: Arc<MetricsPort>,
@@ -174,6 +174,7 @@ async fn report_periodically(
     let (gates, dispatchers) = (&shared.router.gates, &shared.router.dispatchers);
     let send_report = async |is_last| {
         let linked = outages.linked().borrow().clone();
+        let reported_at = tokio::time::Instant::now();
         let report = GatewayReport {
             run: &run,
             counts: &request_counts(),
@@ -181,6 +182,7 @@ async fn report_periodically(
             unreachable: &outages.list(MAX_UNREACHABLE),
             linked: Some(&linked),
             ends: is_last,
+            key_uses: &shared.keys.sample_uses(),
             metrics_address: metrics_port.address(),
             metrics_use_tls: metrics_port.uses_tls,
             load: &LoadReport {
@@ -194,6 +196,7 @@ async fn report_periodically(
             Ok(ack) => {
                 gates.record_leader_contact();
                 set_unready_stages(ack.unready);
+                shared.keys.set_shares(ack.key_shares, reported_at);
                 let routes = shared.router.routes.load();
                 for (revision, counts) in ack.other_clients {
                     if let Some(it) = routes.revisions.get(&revision) {

@@ -145,6 +145,26 @@ def test_a_canary_has_its_own_figures_until_the_load_ends(cluster):
     deploy(cluster, "p", [MODEL], rollout=rollout, capacity=2)
     with kit.Load(*clients(cluster, "p") * 2):
         canary = wait_for(cluster, "p", lambda it: it["load"]["rejections"] and advises("abort the rollout")(it))
+        wait_for(cluster, "p", advises("lower the canary's `weight`"))
     assert canary["stages"][0]["load"]["work_ms"] >= 200
     assert canary["load"]["errors"] == 0
     wait_for(cluster, "p", lambda it: it["load"]["rate"] == it["stages"][0]["load"]["busy"] == 0 and not it["advice"])
+
+
+def test_settings_that_leave_replicas_idle_are_named(cluster):
+    def names(setting):
+        return lambda it: it["advice"] and f"`{setting}`" in it["advice"]["problem"]
+
+    def client(name, seconds, headers):
+        return partial(kit.fetch, f"{cluster.url}/{name}", str(seconds).encode(), headers)
+
+    stage = {"name": "model", "worker": "timed:Requested", "replicas": 2}
+    deploy(cluster, "bound", [stage | {"affinity": "header:x-tenant"}], timeout="10m")
+    deploy(cluster, "keyed", [stage | {"replicas": 1}], keys="required")
+    key = cluster.mosectl("key", "create", "--name=app", "--rate=1/min").strip()
+    # The slow tenant has a small share of the requests, so it keeps one replica.
+    slow = [client("bound", 1, {"x-tenant": "slow"})] * 4
+    quick = [client("bound", 0, {"x-tenant": str(tenant)}) for tenant in range(12)]
+    with kit.Load(*slow, *quick, client("keyed", 0, {"x-api-key": key}), pause=0.1):
+        wait_for(cluster, "bound", names("affinity"))
+        wait_for(cluster, "keyed", names("rate"))

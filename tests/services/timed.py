@@ -19,6 +19,14 @@ class Model(Worker):
         return data
 
 
+class Requested(Worker):
+    """Takes as many seconds as the request says."""
+
+    def forward(self, data: float) -> float:
+        time.sleep(data)
+        return data
+
+
 class Remote(Model):
     async def forward(self, data: Any) -> Any:
         await asyncio.sleep(self.seconds)

@@ -35,6 +35,7 @@ use crate::reports::clients::ClientReports;
 use crate::reports::former::FormerHistories;
 use crate::reports::gateways::{Gateways, MetricsEndpoint, UNREACHABLE_AFTER};
 use crate::reports::jobs::JobProblem;
+use crate::reports::key_use::KeyReports;
 use crate::reports::lease::{AgentSettings, LeaseError, LeaseTiming, Leases};
 use crate::reports::links::Upstream;
 use crate::reports::load::Loads;
@@ -53,6 +54,7 @@ pub struct LeaderState {
     pub loads: Loads,
     pub(crate) peers: PeerReports,
     pub(crate) clients: ClientReports,
+    pub(crate) keys: KeyReports,
     pub(crate) scaler: Scaler,
     pub gateways: Gateways,
     pub unreachable: UnreachableReports,
@@ -85,6 +87,7 @@ impl LeaderState {
             loads: Loads::default(),
             peers: PeerReports::default(),
             clients: ClientReports::default(),
+            keys: KeyReports::default(),
             scaler: Scaler::new(now),
             gateways: Gateways::take_over(model, now),
             unreachable: UnreachableReports::default(),

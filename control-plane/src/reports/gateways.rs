@@ -1,7 +1,7 @@
 //! The gateways that report to the leader. Kept in the leader's memory. Does not read the clock: the caller
 //! passes `now`.
 //!
-//! This data is displayed, and decides each gateway's share of the limits of API keys. The state has only the names and
+//! This data is displayed, and decides how many gateways share the limits of API keys. The state has only the names and
 //! builds, from which a new leader learns which gateways do not report to it (ADR 60).
 
 use std::collections::BTreeMap;

@@ -4,6 +4,7 @@ pub(crate) mod clients;
 pub mod former;
 pub mod gateways;
 pub(crate) mod jobs;
+pub(crate) mod key_use;
 pub mod lease;
 pub(crate) mod links;
 pub mod load;

@@ -42,6 +42,7 @@ const WORK: StageWork = StageWork {
     sent: RATE,
     sent_wait: 0.1,
     jobs: 0.0,
+    standing: 0.0,
 };
 
 fn rates(revision: Revision) -> RevisionRates {
@@ -110,6 +111,7 @@ pub(crate) async fn report_as_gateway(
             unreachable: &[],
             ends: false,
             load: &load,
+            key_uses: &Vec::new(),
             metrics_address: None,
             metrics_use_tls: false,
         };

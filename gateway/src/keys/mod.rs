@@ -1,5 +1,6 @@
 //! Checks the API keys of requests, and enforces their limits. Routes without keys and models never call it.
 
+mod demand;
 mod limit;
 mod list;
 mod subprotocol;
@@ -13,6 +14,7 @@ use arc_swap::ArcSwap;
 use hyper::HeaderMap;
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
 use mosec_telemetry::{Counters, Gauges, MetricsRegistry, now_unix_ms};
+use mosec_types::key_use::{KeyShares, KeyUses};
 use mosec_types::{ApiKey, ErrorCode, KeyHash, KeySet, PipelineName, Rate};
 use mosec_wire::tls::hash_api_key;
 use parking_lot::Mutex;
@@ -225,6 +227,29 @@ impl Keys {
             }));
         }
         self.gateways.set(gateways.get().into());
+    }
+
+    /// Returns the use of the limits, for the leader.
+    pub(crate) fn sample_uses(&self) -> KeyUses {
+        let table = self.table.load();
+        let uses = table.entries.values().filter_map(|known| {
+            let mut usage = known.state.usage.lock();
+            let limits = usage.sample(&known.share, self.started.elapsed())?;
+            Some((known.key.name.clone(), limits))
+        });
+        uses.collect()
+    }
+
+    /// Applies the leader's response to the report that began at `reported_at`.
+    pub(crate) fn set_shares(&self, shares: KeyShares, reported_at: Instant) {
+        let shares: HashMap<_, _> = shares.into_iter().collect();
+        let reported_at = reported_at.saturating_duration_since(self.started);
+        for known in self.table.load().entries.values() {
+            if let Some(&granted) = shares.get(&known.key.name) {
+                let mut usage = known.state.usage.lock();
+                usage.set_grants(&known.share, granted, reported_at, self.started.elapsed());
+            }
+        }
     }
 
     fn new_state(&self, key: &ApiKey) -> Arc<KeyState> {

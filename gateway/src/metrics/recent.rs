@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::time::{Duration, Instant};
 
 use mosec_types::recent::{ResponseRates, RevisionRates, Samples};
-use mosec_types::{Revision, latency};
+use mosec_types::{ErrorCode, Revision, latency};
 use parking_lot::Mutex;
 
 #[derive(Default)]
@@ -16,6 +16,8 @@ pub(crate) struct RevisionMeter {
     errors: AtomicU64,
     client_errors: AtomicU64,
     rejections: AtomicU64,
+    over_key_rate: AtomicU64,
+    over_key_parallel: AtomicU64,
     /// Responses with any other status than 200.
     others: AtomicU64,
     input_tokens: AtomicU64,
@@ -26,7 +28,7 @@ pub(crate) struct RevisionMeter {
 #[derive(Clone, Default, PartialEq)]
 struct Totals {
     /// In the order of the fields of [`ResponseRates`].
-    counts: [u64; 6],
+    counts: [u64; 8],
     /// The numbers and counts of the used buckets.
     latencies: Vec<(u32, u32)>,
 }
@@ -49,6 +51,16 @@ impl RevisionMeter {
         count.fetch_add(1, Relaxed);
     }
 
+    /// Counts a request that was rejected because of its API key, if the cause is a limit.
+    pub(crate) fn count_key_rejection(&self, code: ErrorCode) {
+        let count = match code {
+            ErrorCode::KeyRateLimit => &self.over_key_rate,
+            ErrorCode::KeyParallelLimit => &self.over_key_parallel,
+            _ => return,
+        };
+        count.fetch_add(1, Relaxed);
+    }
+
     pub(crate) fn count_tokens(&self, input: u64, output: u64) {
         self.input_tokens.fetch_add(input, Relaxed);
         self.output_tokens.fetch_add(output, Relaxed);
@@ -64,6 +76,8 @@ impl RevisionMeter {
             errors,
             client_errors,
             rejections,
+            over_key_rate,
+            over_key_parallel,
             input_tokens,
             output_tokens,
         ] = std::array::from_fn(|at| last.counts[at].wrapping_sub(first.counts[at]) as f64 / seconds);
@@ -79,6 +93,8 @@ impl RevisionMeter {
                 errors,
                 client_errors,
                 rejections,
+                over_key_rate,
+                over_key_parallel,
                 input_tokens,
                 output_tokens,
             },
@@ -103,6 +119,8 @@ impl RevisionMeter {
                 errors,
                 client_errors,
                 self.rejections.load(Relaxed),
+                self.over_key_rate.load(Relaxed),
+                self.over_key_parallel.load(Relaxed),
                 input,
                 output,
             ],
@@ -128,8 +146,12 @@ mod tests {
         for status in [201, 499, 422, 408, 503, 429] {
             meter.count_status(status);
         }
+        for code in [ErrorCode::KeyRateLimit, ErrorCode::InvalidKey] {
+            meter.count_key_rejection(code);
+        }
         let rates = sample(5).unwrap();
         let it = rates.responses;
+        assert_eq!([it.over_key_rate, it.over_key_parallel], [0.2, 0.0]);
         assert_eq!([it.requests, it.errors, it.rejections], [1.0, 0.4, 0.2]);
         assert_eq!(it.client_errors, 0.2);
         assert_eq!(rates.latencies, [(latency::bucket_of(short), 0.2)]);

@@ -31,6 +31,7 @@ pub(super) async fn respond(
         "request rejected because of its API key"
     );
     route.metrics.count_rejection_named(code);
+    route.metrics.recent.count_key_rejection(rejection.code());
     access_log::record(|line| line.error = Some(code));
     let format = ErrorFormat::of(route, &request.head.headers);
     request.discard_body().await;

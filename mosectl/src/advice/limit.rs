@@ -7,7 +7,7 @@ use super::stage::Stage;
 /// Share of a capacity from which it counts as used up. Autoscaling aims at 70 %, which is healthy.
 pub(super) const FULL: f64 = 0.85;
 /// Shorter queues add less than this share to the latency.
-const MIN_WAITING_SHARE: f64 = 0.2;
+pub(super) const MIN_WAITING_SHARE: f64 = 0.2;
 /// Batches with room take all waiting requests. A queue of this many batches shows that they have none.
 const MIN_WAITING_BATCHES: f64 = 2.0;
 /// Number of requests in one busy process from which most of their time is a wait for each other.

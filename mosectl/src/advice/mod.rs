@@ -1,7 +1,9 @@
 //! Names the stages that limit a pipeline, and the settings that would help (ADR 70). Pure.
 //!
-//! [`limit`] finds the stages, [`remedy`] chooses the change, and this module puts both into words.
+//! [`limit`] finds the stages, [`remedy`] chooses the change, and this module puts both into words. If no stage is at
+//! its limit, [`idle`] looks for a setting that keeps requests from the replicas.
 
+mod idle;
 mod limit;
 mod remedy;
 mod stage;
@@ -10,6 +12,7 @@ use std::fmt;
 
 use serde::Serialize;
 
+pub(crate) use self::idle::{Jobs, Withheld, explain_idle};
 use self::limit::Limit;
 pub(crate) use self::limit::add_waiting;
 use self::remedy::Remedy;
@@ -36,6 +39,34 @@ pub(crate) struct Advice {
     /// The advice for further limiting stages.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) others: Vec<Advice>,
+    /// Whether the stage would grow if its pipeline had no rollout.
+    #[serde(skip)]
+    awaits_rollout: bool,
+}
+
+impl Advice {
+    fn new(stage: &str, problem: String, remedy: String) -> Self {
+        Self {
+            stage: stage.into(),
+            problem,
+            remedy,
+            setting: None,
+            value: None,
+            command: None,
+            others: Vec::new(),
+            awaits_rollout: false,
+        }
+    }
+
+    /// Adds that the weight of a canary keeps requests from the idle replicas of another revision.
+    pub(crate) fn mention_weight(&mut self, idle_revision: u64, is_idle_canary: bool) {
+        if self.awaits_rollout {
+            let change = if is_idle_canary { "raise" } else { "lower" };
+            self.remedy += &format!(
+                " Revision {idle_revision} has idle replicas: to use them, {change} the canary's `weight` with `mosectl rollout set-weight`."
+            );
+        }
+    }
 }
 
 /// Returns `None` for a healthy or idle pipeline. `stages` has the order of the specification.
@@ -92,6 +123,7 @@ fn advise_stage(stages: &[Stage<'_>], stage: &Stage<'_>, limit: Limit, place: Pl
         value,
         command,
         others: Vec::new(),
+        awaits_rollout: remedy == Remedy::FinishRollout,
     };
     // A backlog keeps any number of replicas busy. Beside enough clients, jobs get too little time to matter.
     if limit != Limit::Window && stage.jobs > stage.running() / 2.0 {
@@ -188,7 +220,7 @@ fn explanation(stage: &Stage<'_>, remedy: Remedy) -> &'static str {
         Remedy::Unblock => {
             "Move calls that block the event loop to `asyncio.to_thread`. If there are none, add replicas, or speed up the service that it awaits."
         }
-        Remedy::AdaptiveBatching => ", so that a free replica starts at once.",
+        Remedy::AdaptiveBatching => ", so that a free replica starts at once instead of after `max_wait`.",
         Remedy::DeclareCapacity => {
             "Set its `max_concurrency` to the number of requests that the engine serves at once, so that its queue becomes visible."
         }

@@ -64,6 +64,8 @@ pub(crate) struct Stage<'a> {
     pub(crate) has_async_mark: bool,
     /// Mean number of jobs in replicas.
     pub(crate) jobs: f64,
+    /// Number of requests that have waited at each moment of the period.
+    pub(crate) standing: f64,
 }
 
 impl<'a> Stage<'a> {
@@ -80,6 +82,7 @@ impl<'a> Stage<'a> {
             blocked: None,
             has_async_mark: spec.has_async_mark(),
             jobs: 0.0,
+            standing: 0.0,
         }
     }
 

@@ -1,5 +1,6 @@
 use std::time::Duration;
 
+use mosec_types::spec::{Affinity, JobSpec, RouteSpec};
 use mosec_types::{StageIndex, StageSpec};
 use proptest::prelude::*;
 
@@ -117,6 +118,7 @@ fn a_window_matters_only_if_it_is_a_large_part_of_the_latency() {
     });
     let window = Stage::new(&spec, 1, StageLoad::from_times(10.0, 0.0, 100.0, 5.0));
     expect(&[window], "a", "`batching` to adaptive");
+    expect(&[window], "a", "`max_wait`");
     assert_eq!(advise(&[window, stage(&engine(), 50.0, 0.0)], CLUSTER), None);
 }
 
@@ -335,6 +337,123 @@ fn jobs_are_mentioned_only_if_they_occupy_the_replicas() {
         )
         .unwrap();
         assert_eq!(advice.remedy.contains("jobs.parallel"), is_mentioned);
+    }
+}
+
+#[test]
+fn an_earlier_stage_is_named_if_it_leaves_a_later_one_idle() {
+    let [a, b] = ["a", "b"].map(|name| worker(name, |_| ()));
+    expect(&[stage(&a, 2.0, 50.0), stage(&b, 0.2, 0.0)], "a", "`replicas`");
+}
+
+/// Returns the first word in backticks of the problem.
+fn named_setting(stages: &[Stage<'_>], withheld: &Withheld<'_>) -> Option<String> {
+    Some(
+        explain_idle(stages, withheld)?
+            .problem
+            .split('`')
+            .nth(1)
+            .unwrap()
+            .into(),
+    )
+}
+
+#[test]
+fn a_setting_that_binds_requests_is_named_only_if_they_always_wait_beside_idle_replicas() {
+    let with_engine = |settings: serde_json::Value| {
+        let mut engine = serde_json::to_value(engine().engine).unwrap();
+        engine
+            .as_object_mut()
+            .unwrap()
+            .extend(settings.as_object().unwrap().clone());
+        StageSpec::with_engine("llm", serde_json::from_value(engine).unwrap())
+    };
+    for (spec, setting) in [
+        (
+            worker("a", |it| it.affinity = Some(Affinity::Model)),
+            Some("affinity"),
+        ),
+        (
+            with_engine(serde_json::json!({"sessions": "cookie"})),
+            Some("sessions"),
+        ),
+        (
+            with_engine(serde_json::json!({"sticky_responses": true})),
+            Some("sticky_responses"),
+        ),
+        (with_engine(serde_json::json!({"affinity": "prompt"})), None),
+        (worker("a", |_| ()), None),
+    ] {
+        let named = |replicas, busy, standing| {
+            let load = StageLoad {
+                busy: Some(busy),
+                queue: 9.0,
+                ..StageLoad::default()
+            };
+            let stage = Stage {
+                standing,
+                ..Stage::new(&spec, replicas, load)
+            };
+            named_setting(&[stage], &Withheld::default())
+        };
+        assert_eq!(named(4, 0.25, 5.0).as_deref(), setting);
+        assert_eq!(named(4, 0.25, 0.0), None, "bursts");
+        assert_eq!(named(4, 0.1, 5.0), None, "no replica is full");
+        assert_eq!(named(4, 0.9, 5.0), None, "all replicas are busy");
+        assert_eq!(named(1, 0.5, 5.0), None, "one replica");
+    }
+}
+
+#[test]
+fn the_limit_of_jobs_is_named_only_if_it_keeps_them_from_idle_replicas() {
+    let spec = worker("a", |_| ());
+    for (parallel, queued, running, in_replicas, is_named) in [
+        (Some(1), 9, 1, 1.0, true),
+        (Some(1), 0, 1, 1.0, false),
+        (Some(1), 9, 0, 0.1, false),
+        (Some(1), 9, 1, 2.0, false),
+        (Some(2), 9, 2, 1.0, false),
+        (None, 9, 1, 1.0, false),
+    ] {
+        let route = RouteSpec {
+            jobs: Some(JobSpec { keep: None, parallel }),
+            ..serde_json::from_value(serde_json::json!({"path": "/a", "stages": [0]})).unwrap()
+        };
+        let withheld = Withheld {
+            jobs: vec![Jobs {
+                route: &route,
+                queued,
+                running,
+            }],
+            ..Withheld::default()
+        };
+        let named = named_setting(&[stage(&spec, in_replicas, 0.0)], &withheld);
+        assert_eq!(
+            named.as_deref(),
+            is_named.then_some("jobs.parallel"),
+            "{withheld:?}"
+        );
+    }
+}
+
+#[test]
+fn the_limits_of_keys_are_named_only_if_they_reject_many_requests_beside_idle_replicas() {
+    let spec = worker("a", |_| ());
+    for (over_key_rate, over_key_parallel, served, running, setting) in [
+        (50.0, 0.0, 100.0, 1.0, Some("rate")),
+        (1.0, 50.0, 100.0, 1.0, Some("parallel")),
+        (5.0, 0.0, 100.0, 1.0, None),
+        (0.2, 0.0, 0.0, 1.0, None),
+        (50.0, 0.0, 100.0, 1.9, None),
+    ] {
+        let withheld = Withheld {
+            served,
+            over_key_rate,
+            over_key_parallel,
+            ..Withheld::default()
+        };
+        let named = named_setting(&[stage(&spec, running, 0.0)], &withheld);
+        assert_eq!(named.as_deref(), setting, "{withheld:?}");
     }
 }
 

@@ -37,12 +37,10 @@ Examples:
         /// Name of the key in lists, metrics and the audit log.
         #[arg(long)]
         name: KeyName,
-        /// Maximum rate of requests, such as 10/s, 600/min or 1000/h. Each gateway allows an equal share [default: no
-        /// limit].
+        /// Maximum rate of requests, such as 10/s, 600/min or 1000/h, at all gateways together [default: no limit].
         #[arg(long)]
         rate: Option<Rate>,
-        /// Maximum number of requests in progress, including streams. Each gateway allows an equal share [default: no
-        /// limit].
+        /// Maximum number of requests in progress, including streams, at all gateways together [default: no limit].
         #[arg(long, value_name = "N", value_parser = mosec_types::units::parse_number::<NonZeroU32>)]
         parallel: Option<NonZeroU32>,
         /// Lifetime of the key, such as 90d or 12h [default: no limit].

@@ -74,7 +74,15 @@ pub(crate) async fn report(
         let others = api
             .leadership
             .modify(|state| state.clients.exchange(&message.gateway, own, Instant::now()));
+        let uses = message.key_uses.as_ref().filter(|_| !message.ends);
+        let (uses, gateways) = (uses.map(proto::KeyUses::parse), model.keys.gateways);
+        let shares = api.leadership.modify(|state| {
+            state
+                .keys
+                .exchange(&message.gateway, uses, gateways, Instant::now())
+        });
         return Ok(Response::new(proto::TrafficAck {
+            key_shares: shares.into_iter().flatten().map(Into::into).collect(),
             unready: unready_stages(api),
             other_clients: others.into_iter().flatten().map(Into::into).collect(),
         }));

@@ -1,5 +1,6 @@
 //! Reports of gateways and node agents to the control plane.
 
+pub mod key_use;
 pub mod latency;
 pub mod load;
 pub mod peers;

@@ -52,6 +52,8 @@ pub struct StageWork {
     pub sent_wait: f64,
     /// Time of jobs in replicas, from samples.
     pub jobs: f64,
+    /// The shortest queue in all samples of the period. It is no rate, and stays zero in totals.
+    pub standing: f64,
 }
 
 impl StageWork {
@@ -74,6 +76,7 @@ impl StageWork {
             sent: combine(self.sent, other.sent),
             sent_wait: combine(self.sent_wait, other.sent_wait),
             jobs: combine(self.jobs, other.jobs),
+            standing: combine(self.standing, other.standing),
         }
     }
 
@@ -102,8 +105,11 @@ pub struct ResponseRates {
     pub errors: f64,
     /// Responses with 4xx that are neither errors nor rejections.
     pub client_errors: f64,
-    /// Requests that were rejected, for example because of a full queue or their API key.
+    /// Requests that were rejected, for example because of a full queue.
     pub rejections: f64,
+    /// Requests that exceeded a limit of their API key. No other field includes them.
+    pub over_key_rate: f64,
+    pub over_key_parallel: f64,
     pub input_tokens: f64,
     pub output_tokens: f64,
 }
@@ -114,6 +120,8 @@ impl std::ops::AddAssign for ResponseRates {
         self.errors += other.errors;
         self.client_errors += other.client_errors;
         self.rejections += other.rejections;
+        self.over_key_rate += other.over_key_rate;
+        self.over_key_parallel += other.over_key_parallel;
         self.input_tokens += other.input_tokens;
         self.output_tokens += other.output_tokens;
     }
@@ -182,9 +190,12 @@ impl StageMeter {
         self.totals.queued += queued as f64 * elapsed.as_secs_f64();
         let mut totals = self.totals;
         totals.busy += unfinished.as_secs_f64();
+        totals.standing = queued as f64;
         let (&first, seconds) = self.samples.add(&totals, now)?;
         // The unfinished work of a replica ends with its process.
-        let rates = totals.zip(first, |last, first| (last - first).max(0.0) / seconds);
+        let mut rates = totals.zip(first, |last, first| (last - first).max(0.0) / seconds);
+        let queues = self.samples.0.iter().map(|(_, sample)| sample.standing);
+        rates.standing = queues.fold(totals.standing, f64::min);
         (rates != StageWork::default()).then_some(rates)
     }
 }
@@ -194,6 +205,18 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_queue_stands_only_if_it_was_never_empty_during_the_period() {
+        let (mut meter, mut now) = (StageMeter::default(), Instant::now());
+        let standing = [0, 9, 4, 9, 9, 9, 9, 9, 9, 0].map(|queued| {
+            now += Duration::from_secs(1);
+            meter
+                .sample(queued, Duration::ZERO, now)
+                .map_or(0, |it| it.standing as u32)
+        });
+        assert_eq!(standing, [0, 0, 0, 0, 0, 0, 4, 4, 9, 0]);
+    }
 
     proptest! {
         #[test]

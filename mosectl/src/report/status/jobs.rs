@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
+use mosec_types::PipelineSpec;
 use mosec_wire::control::proto;
 use serde::Serialize;
 
 use super::RevisionReport;
+use crate::advice::Jobs;
 use crate::report::format::{dash, new_table};
 use crate::terminal::sanitize;
 
@@ -32,6 +34,19 @@ impl From<proto::Backlog> for BacklogReport {
             running: backlog.running,
             repeating: Some(backlog.repeating).filter(|&count| count > 0),
         }
+    }
+}
+
+impl BacklogReport {
+    /// Returns the input of the advice, unless failed jobs may hold back the others.
+    pub(super) fn for_advice<'a>(&self, spec: &'a PipelineSpec) -> Option<Jobs<'a>> {
+        let mut routes = spec.routes.iter();
+        let route = routes.find(|it| it.path == self.route && it.models.first() == self.model.as_ref())?;
+        self.repeating.is_none().then_some(Jobs {
+            route,
+            queued: self.queued,
+            running: self.running,
+        })
     }
 }
 

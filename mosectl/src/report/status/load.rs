@@ -6,7 +6,10 @@ use mosec_wire::control::proto;
 use serde::Serialize;
 
 use super::{ReplicaReport, RevisionReport, StageReport};
-use crate::advice::{Place, Stage, StageLoad, advise};
+use crate::advice::{Place, Stage, StageLoad, Withheld, advise, explain_idle};
+
+/// A revision whose stages are less busy than this could serve noticeably more. It is the aim of autoscaling.
+const IDLE_BELOW: f64 = 0.7;
 
 /// The responses of a revision. All but the times are per second.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize)]
@@ -83,6 +86,7 @@ impl RevisionReport {
                 idle_cpus: measured.idle_cpus,
                 room: measured.room,
                 jobs: measured.work.map_or(0.0, |work| work.jobs.into()),
+                standing: measured.work.map_or(0.0, |work| work.standing.into()),
                 blocked: measured
                     .work
                     .filter(|work| work.watched > 0.0)
@@ -90,6 +94,15 @@ impl RevisionReport {
                 ..Stage::new(spec, report.replicas, load)
             });
         }
+        let responses = ResponseRates::from(load.responses.unwrap_or_default());
+        let withheld = Withheld {
+            jobs: self.jobs.iter().filter_map(|it| it.for_advice(spec)).collect(),
+            served: responses.requests,
+            over_key_rate: responses.over_key_rate,
+            over_key_parallel: responses.over_key_parallel,
+        };
+        // Replicas that a sender cannot reach are idle with any settings.
+        let for_idle = || explain_idle(&stages, &withheld).filter(|_| self.unreachable.is_empty());
         let pipeline = &self.name;
         self.advice = advise(
             &stages,
@@ -98,7 +111,27 @@ impl RevisionReport {
                 has_rollout,
             },
         )
+        .or_else(for_idle)
         .filter(|_| self.weight > 0);
+    }
+
+    fn has_idle_replicas(&self) -> bool {
+        let mut shares = self.stages.iter().map(|stage| stage.load?.busy);
+        self.advice.is_none() && shares.all(|busy| busy.is_some_and(|it| it < IDLE_BELOW))
+    }
+}
+
+/// Extends the advice of a canary or of its serving revision, if the other one has idle replicas.
+pub(super) fn mention_weights(revisions: &mut [RevisionReport]) {
+    let idle = revisions.iter().filter(|it| it.has_idle_replicas());
+    for (name, revision, phase) in Vec::from_iter(idle.map(|it| (it.name.clone(), it.revision, it.phase))) {
+        for busy in revisions.iter_mut().filter(|it| it.name == name) {
+            if let (Some(advice), ("canary", "serving") | ("serving", "canary")) =
+                (&mut busy.advice, (phase, busy.phase))
+            {
+                advice.mention_weight(revision, phase == "canary");
+            }
+        }
     }
 }
 

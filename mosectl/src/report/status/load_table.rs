@@ -39,7 +39,8 @@ pub(crate) fn append_load(text: &mut String, revisions: &[RevisionReport]) {
 
 fn is_active(revision: &RevisionReport) -> bool {
     let mut stages = revision.stages.iter().filter_map(|stage| stage.load);
-    revision.load.is_some_and(|load| load != RevisionLoad::default())
+    revision.advice.is_some()
+        || revision.load.is_some_and(|load| load != RevisionLoad::default())
         || stages.any(|load| load.rate + load.expired + load.queue + load.busy.unwrap_or(0.0) > 0.0)
 }
 

@@ -222,7 +222,7 @@ pub(crate) struct RevisionReport {
     pub(crate) traffic_in_rollout: Option<TrafficReport>,
     /// Null if a gateway does not report it.
     pub(crate) load: Option<RevisionLoad>,
-    /// Null unless a stage limits the revision.
+    /// Null unless a stage or a setting limits the revision.
     pub(crate) advice: Option<Advice>,
 }
 
@@ -317,6 +317,7 @@ impl TryFrom<proto::StatusResponse> for Report {
                 report.set_load(spec, &load, rollouts.contains(&spec.name));
             }
         }
+        load::mention_weights(&mut pipelines);
         for user in unreserved_gpu_users(&deployments) {
             if let Some(report) = pipelines
                 .iter_mut()

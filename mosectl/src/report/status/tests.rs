@@ -610,3 +610,34 @@ fn a_failing_replica_does_not_lower_the_busy_share_of_its_stage() {
     });
     assert_eq!(shares, [Some(0.75), Some(1.0)]);
 }
+
+#[test]
+fn the_weight_of_a_canary_is_named_if_one_revision_is_full_and_the_other_is_idle() {
+    let stages = vec![mosec_types::StageSpec::new("decode", "m", "S")];
+    let spec = mosec_types::PipelineSpec::new("ocr".parse().unwrap(), Default::default(), stages);
+    let revision = |phase, busy: f32| {
+        let mut ocr = report().revision(9).unwrap().clone();
+        ocr.stages.truncate(1);
+        (ocr.phase, ocr.weight, ocr.stages[0].ready) = (phase, 50, 1);
+        let mut load = proto::RevisionLoad {
+            stages: vec![Default::default()],
+            ..Default::default()
+        };
+        let work = load.stages[0].work.get_or_insert_default();
+        (work.busy, work.queued) = (busy, 9.0 * busy.floor());
+        ocr.set_load(&spec, &load, true);
+        ocr
+    };
+    for (serving, phase, new, expected) in [
+        (1.0, "canary", 0.1, Some("raise")),
+        (0.1, "canary", 1.0, Some("lower")),
+        (1.0, "canary", 0.8, None),
+        (1.0, "rolling", 0.1, None),
+    ] {
+        let mut revisions = [revision("serving", serving), revision(phase, new)];
+        load::mention_weights(&mut revisions);
+        let advice = revisions.into_iter().find_map(|it| it.advice).unwrap();
+        let before = advice.remedy.split_once(" the canary's `weight`").map(|it| it.0);
+        assert_eq!(before.and_then(|it| it.rsplit(' ').next()), expected, "{advice}");
+    }
+}

@@ -1,6 +1,7 @@
 //! Reports of gateways to the control plane.
 
 use mosec_types::feature::Feature;
+use mosec_types::key_use::{KeyShares, KeyUses};
 use mosec_types::load::LoadReport;
 use mosec_types::reach::Transport;
 use mosec_types::traffic::Counts;
@@ -25,6 +26,7 @@ pub struct GatewayReport<'a> {
     /// Whether this is the last report, because the gateway is shutting down.
     pub ends: bool,
     pub load: &'a LoadReport,
+    pub key_uses: &'a KeyUses,
     /// Address (`host:port`) at which the gateway serves its metrics.
     pub metrics_address: Option<&'a str>,
     pub metrics_use_tls: bool,
@@ -37,6 +39,7 @@ pub struct GatewayAck {
     pub unready: Vec<StageKey>,
     /// The sums of [`GatewayReport::clients`] of the other gateways.
     pub other_clients: Vec<(Revision, Counts)>,
+    pub key_shares: KeyShares,
 }
 
 impl From<(Revision, Counts)> for proto::RevisionTraffic {
@@ -76,6 +79,9 @@ impl ControlClient {
             build: Some(env!("CARGO_PKG_VERSION").to_owned()),
             ends: report.ends,
             load: Some(report.load.into()),
+            key_uses: Some(proto::KeyUses {
+                keys: report.key_uses.iter().map(Into::into).collect(),
+            }),
             features: Feature::names_of_build(),
             metrics_address: report.metrics_address.map(str::to_owned),
             metrics_use_tls: report.metrics_use_tls,
@@ -92,6 +98,7 @@ impl ControlClient {
                 .iter()
                 .map(proto::RevisionTraffic::parse)
                 .collect(),
+            key_shares: ack.key_shares.iter().filter_map(proto::KeyShare::parse).collect(),
         })
     }
 }

@@ -3,7 +3,9 @@
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
-use mosec_types::{ApiKey, KeySet};
+use mosec_types::key::MAX_KEYS;
+use mosec_types::key_use::{KeyUses, LimitUse, Limits, WHOLE};
+use mosec_types::{ApiKey, KeyName, KeySet};
 
 use super::{ConvertError, convert_all, parse};
 use crate::control::proto;
@@ -63,6 +65,51 @@ pub(super) fn keys_from_proto(message: proto::KeySet) -> Result<Arc<KeySet>, Con
         keys,
         gateways: message.gateways,
     }))
+}
+
+impl From<&(KeyName, Limits<LimitUse>)> for proto::KeyUse {
+    fn from((name, Limits { rate, parallel }): &(KeyName, Limits<LimitUse>)) -> Self {
+        Self {
+            name: name.to_string(),
+            rate_demand: rate.demand,
+            rate_held: rate.held,
+            parallel_demand: parallel.demand,
+            parallel_held: parallel.held,
+        }
+    }
+}
+
+impl proto::KeyUses {
+    /// Ignores invalid and surplus entries, because the rest of the report is more important.
+    pub fn parse(&self) -> KeyUses {
+        let limit = |demand: u32, held: u32| LimitUse {
+            demand: demand.min(WHOLE),
+            held: held.min(WHOLE),
+        };
+        let keys = self.keys.iter().take(MAX_KEYS).filter_map(|key| {
+            let rate = limit(key.rate_demand, key.rate_held);
+            let parallel = limit(key.parallel_demand, key.parallel_held);
+            Some((key.name.parse().ok()?, Limits { rate, parallel }))
+        });
+        keys.collect()
+    }
+}
+
+impl From<(KeyName, Limits<u32>)> for proto::KeyShare {
+    fn from((name, Limits { rate, parallel }): (KeyName, Limits<u32>)) -> Self {
+        Self {
+            name: name.to_string(),
+            rate,
+            parallel,
+        }
+    }
+}
+
+impl proto::KeyShare {
+    pub(crate) fn parse(&self) -> Option<(KeyName, Limits<u32>)> {
+        let (rate, parallel) = (self.rate.min(WHOLE), self.parallel.min(WHOLE));
+        Some((self.name.parse().ok()?, Limits { rate, parallel }))
+    }
 }
 
 #[cfg(test)]

@@ -79,6 +79,7 @@ impl From<StageWork> for proto::StageWork {
             sent: rates.sent as f32,
             sent_wait: rates.sent_wait as f32,
             jobs: rates.jobs as f32,
+            standing: rates.standing as f32,
         }
     }
 }
@@ -100,6 +101,7 @@ impl From<proto::StageWork> for StageWork {
             sent: valid(message.sent).into(),
             sent_wait: valid(message.sent_wait).into(),
             jobs: valid(message.jobs).into(),
+            standing: valid(message.standing).into(),
         }
     }
 }
@@ -111,6 +113,8 @@ impl From<ResponseRates> for proto::ResponseRates {
             errors: rates.errors as f32,
             client_errors: rates.client_errors as f32,
             rejections: rates.rejections as f32,
+            over_key_rate: rates.over_key_rate as f32,
+            over_key_parallel: rates.over_key_parallel as f32,
             input_tokens: rates.input_tokens as f32,
             output_tokens: rates.output_tokens as f32,
         }
@@ -124,6 +128,8 @@ impl From<proto::ResponseRates> for ResponseRates {
             errors: valid(message.errors).into(),
             client_errors: valid(message.client_errors).into(),
             rejections: valid(message.rejections).into(),
+            over_key_rate: valid(message.over_key_rate).into(),
+            over_key_parallel: valid(message.over_key_parallel).into(),
             input_tokens: valid(message.input_tokens).into(),
             output_tokens: valid(message.output_tokens).into(),
         }
@@ -158,12 +164,15 @@ mod tests {
             sent: 11.0,
             sent_wait: 12.0,
             jobs: 13.0,
+            standing: 14.0,
         };
         let responses = ResponseRates {
             requests: 0.5,
             errors: 1.5,
             client_errors: 5.5,
             rejections: 2.5,
+            over_key_rate: 6.5,
+            over_key_parallel: 7.5,
             input_tokens: 3.5,
             output_tokens: 4.5,
         };

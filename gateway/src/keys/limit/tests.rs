@@ -1,0 +1,197 @@
+use mosec_types::KeyHash;
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use super::*;
+
+fn share(rate: Option<&str>, parallel: u32, gateways: u32) -> Share {
+    let key = ApiKey {
+        rate: rate.map(|text| text.parse().unwrap()),
+        parallel: NonZeroU32::new(parallel),
+        ..ApiKey::new("app".parse().unwrap(), KeyHash([0; 32]))
+    };
+    Share::new(&key, gateways.try_into().unwrap())
+}
+
+#[test]
+fn a_request_beyond_the_parallel_limit_does_not_use_the_rate() {
+    let (share, mut usage) = (share(Some("2/min"), 1, 1), Usage::default());
+    assert_eq!(usage.start(&share, Duration::ZERO), Ok(()));
+    assert_eq!(usage.start(&share, Duration::ZERO), Err(Exceeded::Parallel));
+    usage.end();
+    assert_eq!(usage.start(&share, Duration::ZERO), Ok(()));
+    usage.end();
+    let retry_after = Duration::from_secs(30);
+    assert_eq!(
+        usage.start(&share, Duration::ZERO),
+        Err(Exceeded::Rate { retry_after })
+    );
+}
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn both(share: u32) -> Limits<u32> {
+    Limits {
+        rate: share,
+        parallel: share,
+    }
+}
+
+/// Starts requests until one is rejected, and returns their number.
+fn fill(usage: &mut Usage, share: &Share, now: Duration) -> usize {
+    (0..).take_while(|_| usage.start(share, now).is_ok()).count()
+}
+
+#[test]
+fn a_granted_rate_applies_until_it_expires() {
+    let accepted = |granted| {
+        let (share, mut usage) = (share(Some("30/s"), 0, 3), Usage::default());
+        usage.set_grants(&share, both(granted), Duration::ZERO, Duration::ZERO);
+        [0, 2, 4, 6, 9].map(|seconds| fill(&mut usage, &share, SECOND * seconds))
+    };
+    assert_eq!(accepted(WHOLE), [10, 30, 10, 10, 10]);
+    assert_eq!(accepted(0), [1, 0, 0, 0, 10]);
+}
+
+#[test]
+fn a_gateway_that_gives_up_its_rate_keeps_the_saved_requests_of_a_long_period() {
+    let (share, mut usage) = (share(Some("600/min"), 0, 2), Usage::default());
+    usage.set_grants(&share, both(0), Duration::ZERO, Duration::ZERO);
+    assert_eq!(fill(&mut usage, &share, SECOND), 295);
+}
+
+#[test]
+fn open_requests_hold_their_share_after_their_grant() {
+    let (share, mut usage) = (share(None, 10, 2), Usage::default());
+    assert_eq!(usage.sample(&share, SECOND), None);
+    usage.set_grants(&share, both(WHOLE), SECOND, SECOND);
+    assert_eq!(fill(&mut usage, &share, SECOND), 10);
+    usage.set_grants(&share, both(0), SECOND, SECOND);
+    (0..7).for_each(|_| usage.end());
+    let LimitUse { demand, held } = usage.sample(&share, 2 * SECOND).unwrap().parallel;
+    assert_eq!((demand, held), (WHOLE, WHOLE / 5 + 1));
+    (0..3).for_each(|_| usage.end());
+    assert_eq!(fill(&mut usage, &share, 3 * SECOND), 1);
+    assert_eq!(fill(&mut usage, &share, 8 * SECOND), 4);
+}
+
+#[test]
+fn the_demand_includes_rejected_requests_and_fades() {
+    let (share, mut usage) = (share(Some("100/s"), 0, 4), Usage::default());
+    let accepted = (0..80).filter(|_| usage.start(&share, Duration::ZERO).is_ok());
+    assert_eq!(accepted.count(), 25);
+    let demands = [1, 1, 3, 60].map(|seconds| Some(usage.sample(&share, SECOND * seconds)?.rate.demand));
+    assert_eq!(demands, [Some(800_000), Some(800_000), Some(400_000), None]);
+}
+
+proptest! {
+    /// The whole limit moves between the gateways at random times.
+    #[test]
+    fn moving_shares_keep_the_rate(
+        rate in 1u32..40,
+        period in prop_oneof![Just(("s", 1000)), Just(("min", 60_000))],
+        gateways in 2u32..5,
+        steps in vec((0u64..900, vec(0u32..4, 4), 0u32..12), 0..60),
+    ) {
+        let share = share(Some(&format!("{rate}/{}", period.0)), 0, gateways);
+        let mut usages: Vec<_> = (0..gateways).map(|_| Usage::default()).collect();
+        let (mut millis, mut accepted) = (0, Vec::new());
+        for (pause, weights, gateway) in steps {
+            millis += pause;
+            let (now, sum) = (Duration::from_millis(millis), weights[..usages.len()].iter().sum::<u32>());
+            for (usage, weight) in usages.iter_mut().zip(weights) {
+                usage.set_grants(&share, both(WHOLE * weight / sum.max(1)), now, now);
+            }
+            let count = fill(&mut usages[(gateway % gateways) as usize], &share, now);
+            accepted.extend(std::iter::repeat_n(millis, count));
+        }
+        let burst = u64::from(rate + gateways - 1);
+        for (first, start) in accepted.iter().enumerate() {
+            for (count, end) in (1..).zip(&accepted[first..]) {
+                prop_assert!(count <= burst + u64::from(rate) * (end - start) / period.1);
+            }
+        }
+    }
+
+    /// The tolerance in docs/guides/keys.md, for every window and any distribution of the requests.
+    #[test]
+    fn gateways_together_keep_the_rate(
+        rate in 1u32..40,
+        gateways in 1u32..5,
+        arrivals in vec((prop_oneof![9 => 0u64..20, 1 => 0u64..3000], 0u32..12), 0..300),
+    ) {
+        let share = share(Some(&format!("{rate}/s")), 0, gateways);
+        let mut usages: Vec<_> = (0..gateways).map(|_| Usage::default()).collect();
+        let (mut now, mut accepted) = (0, Vec::new());
+        for (pause, gateway) in arrivals {
+            now += pause;
+            if usages[(gateway % gateways) as usize].start(&share, Duration::from_millis(now)).is_ok() {
+                accepted.push(now);
+            }
+        }
+        let burst = u64::from(rate.next_multiple_of(gateways));
+        for (first, start) in accepted.iter().enumerate() {
+            for (count, end) in (1..).zip(&accepted[first..]) {
+                prop_assert!(count <= burst + u64::from(rate) * (end - start) / 1000);
+            }
+        }
+    }
+
+    #[test]
+    fn a_client_within_the_share_is_never_rejected(
+        rate in 1u32..1000,
+        gateways in 1u32..5,
+        delays in vec(0u64..3, 0..2000),
+    ) {
+        let (share, mut usage) = (share(Some(&format!("{rate}/s")), 0, gateways), Usage::default());
+        let mut now = Duration::ZERO;
+        for _ in 0..rate.div_ceil(gateways) {
+            prop_assert_eq!(usage.start(&share, now), Ok(()), "a burst");
+        }
+        for delay in delays {
+            now += Duration::from_secs(gateways.into()) / rate + Duration::from_micros(delay);
+            prop_assert_eq!(usage.start(&share, now), Ok(()));
+        }
+    }
+
+    #[test]
+    fn the_retry_time_is_exact(rate in "[1-9][0-9]?/(s|min|h)", gateways in 1u32..5, start in 0u64..10_000) {
+        let (share, mut usage) = (share(Some(&rate), 0, gateways), Usage::default());
+        let now = Duration::from_millis(start);
+        let rejection = (0..100).find_map(|_| usage.start(&share, now).err());
+        let Some(Exceeded::Rate { retry_after }) = rejection else {
+            return Err(TestCaseError::fail("the rate was not exceeded"));
+        };
+        prop_assert!(usage.start(&share, now + retry_after - Duration::from_nanos(1)).is_err());
+        prop_assert_eq!(usage.start(&share, now + retry_after), Ok(()));
+    }
+
+    #[test]
+    fn a_gateway_accepts_exactly_its_share_of_parallel_requests(
+        parallel in 1u32..20,
+        gateways in 1u32..5,
+        starts in vec(proptest::bool::weighted(0.7), 0..200),
+    ) {
+        let (share, mut usage) = (share(None, parallel, gateways), Usage::default());
+        let mut in_flight = 0;
+        for is_start in starts {
+            if is_start {
+                let is_accepted = usage.start(&share, Duration::ZERO).is_ok();
+                prop_assert_eq!(is_accepted, in_flight * gateways < parallel);
+                in_flight += u32::from(is_accepted);
+            } else if in_flight > 0 {
+                usage.end();
+                in_flight -= 1;
+            }
+        }
+    }
+
+    #[test]
+    fn extreme_limits_do_not_overflow(
+        requests in prop_oneof![Just(1), Just(u32::MAX), 1..u32::MAX],
+        gateways in prop_oneof![Just(1), Just(u32::MAX), 1..u32::MAX],
+    ) {
+        let (share, mut usage) = (share(Some(&format!("{requests}/h")), requests, gateways), Usage::default());
+        prop_assert_eq!(usage.start(&share, Duration::from_secs(1 << 32)), Ok(()));
+    }
+}
