@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 /// Heap allocations for a request, including that of the task in which the test waits.
 const ALLOCATIONS: u64 = 53;
 /// Bytes of these allocations. The test allows a difference of 1%, because small changes of types do not matter.
-const BYTES: u64 = 15_540;
+const BYTES: u64 = 15_715;
 const REQUESTS: usize = 301;
 /// QUIC paces its packets, so it would stop if the clock never advanced.
 const CLOCK_STEP: Duration = Duration::from_millis(10);

@@ -242,7 +242,7 @@ impl Stages {
             )?,
             credits: gauges(
                 "credits",
-                "Maximum number of batches that all upstreams together may have in flight to the ready workers. For engines, generators and steps, this is the sum of their `max_concurrency`.",
+                "Maximum number of batches that an upstream may have in flight to the ready workers. For engines, generators and steps, this is the sum of their `max_concurrency`.",
             )?,
             service_owners: Mutex::default(),
         })

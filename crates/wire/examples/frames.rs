@@ -13,7 +13,7 @@ use mosec_types::{
     ErrorCode, Incarnation, NodeId, RequestId, Revision, Span, SpanKind, StageIndex, StageKey,
 };
 use mosec_wire::link::frame::{DEFAULT_MAX_BODY_BYTES, Frame, FrameBuffer};
-use mosec_wire::{AffinityKey, Batch, Disposition, Item, ItemResponse, Payload, Window};
+use mosec_wire::{AffinityKey, Batch, Demand, Disposition, Item, ItemResponse, Payload, Room, Window};
 
 // The bytes of each number differ, so that a change of its position, size or byte order changes the frame.
 const BATCH: u64 = 0x0102_0304_0506_0708;
@@ -62,7 +62,7 @@ const SPAN_KINDS: [SpanKind; 7] = [
     SpanKind::Batch,
 ];
 
-/// Returns one frame of each kind.
+/// Returns one frame of each kind. New kinds come last.
 pub(crate) fn samples() -> Vec<Frame> {
     vec![
         Frame::Batch(Batch {
@@ -97,6 +97,27 @@ pub(crate) fn samples() -> Vec<Frame> {
         Frame::Drain,
         Frame::Heartbeat,
         Frame::Idle { stage: STAGE },
+        Frame::Demand {
+            stage: STAGE,
+            demand: Demand {
+                number: BATCH,
+                requests: 0x8182_8384,
+                last_batch: 0x9192_9394_9596_9798,
+                lanes: 0x8586_8788,
+                waited: Duration::from_micros(0xa1a2_a3a4_a5a6),
+                has_only_jobs: true,
+                needs_turns: false,
+                needs_answer: true,
+            },
+        },
+        Frame::Room {
+            stage: STAGE,
+            room: Room {
+                requests: Some(0xb1b2_b3b4),
+                last_batch: BATCH,
+                needs_answer: false,
+            },
+        },
     ]
 }
 

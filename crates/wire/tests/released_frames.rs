@@ -65,7 +65,11 @@ fn frames_of_this_link_version_keep_their_bytes_and_values() {
     );
     let samples = frames::samples();
     for Release { commit, frames } in releases {
-        assert_eq!(frames.len(), samples.len(), "{commit} has other kinds of frames");
+        // Later kinds follow the released ones, and need a later ALPN name.
+        assert!(
+            frames.len() <= samples.len(),
+            "{commit} has other kinds of frames"
+        );
         for ((kind, bytes), sample) in frames.iter().zip(&samples) {
             assert_eq!(decode(bytes).as_ref(), Ok(sample), "{kind} of {commit}");
             assert_eq!(&frames::encode(sample), bytes, "{kind} of {commit}");

@@ -193,9 +193,14 @@ impl Dispatcher {
                 state.queue.retries.push_back(together);
             }
             match cause {
-                FailureCause::NoPlace => state.targets.record_miss(batch.target),
+                FailureCause::NoPlace if state.targets.is_shared(batch.target) => {
+                    state.targets.record_miss(batch.target)
+                }
                 FailureCause::Rejected if batch.is_part => state.targets.record_returned_part(batch.target),
-                FailureCause::Rejected => state.targets.pause(batch.target, now + REJECTION_PAUSE),
+                // In the second case, the window that says that it is shared has not arrived yet.
+                FailureCause::Rejected | FailureCause::NoPlace => {
+                    state.targets.pause(batch.target, now + REJECTION_PAUSE)
+                }
                 FailureCause::Worker | FailureCause::Link => self.metrics.retries.inc_by(retries),
             }
         });

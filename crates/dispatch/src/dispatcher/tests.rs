@@ -441,17 +441,18 @@ async fn a_returned_batch_is_sent_before_the_queue() {
 
 #[tokio::test(start_paused = true)]
 async fn a_target_that_rejects_a_batch_gets_none_for_a_short_time() {
-    let mut bench = Bench::new(1, 8).with_window(1, 1);
-    let outcome = bench.submit();
-    let batch = bench.target.take().pop().unwrap();
-    batch
-        .owner
-        .return_requests(batch.requests, FailureCause::Rejected);
-    drop(batch.owner);
-    assert!(bench.target.sizes().is_empty(), "not sent again at once");
-    tokio::time::sleep(Duration::from_millis(50)).await;
-    bench.target.take().into_iter().for_each(echo);
-    assert_eq!(code(outcome).await, ErrorCode::Ok);
+    // A node may have no place before the upstream knows that its window is shared.
+    for cause in [FailureCause::Rejected, FailureCause::NoPlace] {
+        let mut bench = Bench::new(1, 8).with_window(1, 1);
+        let outcome = bench.submit();
+        let batch = bench.target.take().pop().unwrap();
+        batch.owner.return_requests(batch.requests, cause);
+        drop(batch.owner);
+        assert!(bench.target.sizes().is_empty(), "not sent again at once");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        bench.target.take().into_iter().for_each(echo);
+        assert_eq!(code(outcome).await, ErrorCode::Ok);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -68,6 +68,12 @@ impl<T: Clone> Targets<T> {
         !self.demands.shared.is_empty() || !self.demands.outdated.is_empty()
     }
 
+    /// Returns whether a target has an open, shared window.
+    #[inline]
+    pub(crate) fn is_shared(&self, id: TargetId) -> bool {
+        self.demands.shared.contains(&id)
+    }
+
     /// Returns the number of requests that a target with a shared window would start at once. `None` for other targets.
     pub(crate) fn room(&self, id: TargetId) -> Option<usize> {
         self.entries.get(&id)?.room()
@@ -78,7 +84,7 @@ impl<T: Clone> Targets<T> {
         if room.needs_answer {
             self.demands.outdated.push(id);
         }
-        if !self.demands.shared.contains(&id) {
+        if !self.is_shared(id) {
             return;
         }
         self.change(id, |Entry { known, .. }| {
@@ -99,7 +105,7 @@ impl<T: Clone> Targets<T> {
             // The node subtracts the batch from the demand.
             self.demands.outdated.push(id);
         }
-        if self.demands.shared.contains(&id) {
+        if self.is_shared(id) {
             self.change(id, |Entry { known, .. }| {
                 known.uncounted.push_back((number, requests));
                 if let Free::Requests(free) = &mut known.free {
@@ -113,22 +119,20 @@ impl<T: Clone> Targets<T> {
     /// Records that a batch has ended, so that it cannot be on its way.
     #[inline]
     pub(crate) fn forget_batch(&mut self, id: TargetId, number: u64) {
-        if self.demands.shared.contains(&id) {
+        if self.is_shared(id) {
             self.change(id, |entry| {
                 entry.known.uncounted.retain(|&(other, _)| other != number)
             });
         }
     }
 
-    /// Records that a batch has found no place at a target. The node reports its room next, or has just done so.
+    /// Records that a batch has found no place at a target with a shared window. The node reports its room next, or has just done so.
     pub(crate) fn record_miss(&mut self, id: TargetId) {
         // Only nodes with few upstreams make offers. Parts try them in the same order as those of the other upstreams.
         if !self.has_offers() && !std::mem::replace(&mut self.demands.has_doubts, true) {
             self.replace_free(Free::Unknown, Free::Doubted);
         }
-        if self.demands.shared.contains(&id) {
-            self.change(id, |entry| entry.known.free = Free::Requests(0));
-        }
+        self.change(id, |entry| entry.known.free = Free::Requests(0));
     }
 
     /// Lets batches try the targets with unknown room again.

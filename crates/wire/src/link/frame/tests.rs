@@ -378,7 +378,7 @@ fn unused_fields_of_a_header_must_be_zero() {
 
 #[test]
 fn unknown_dispositions_are_rejected() {
-    for [last, disposition, losses, reserved] in [[2, 0, 0, 0], [1, 0, 1, 0], [1, 3, 0, 0], [1, 1, 0, 1]] {
+    for [last, disposition, losses, reserved] in [[2, 0, 0, 0], [1, 0, 1, 0], [1, 4, 0, 0], [1, 1, 0, 1]] {
         let mut bytes = header(Kind::Responses, 1, 16).to_vec();
         bytes.extend([0; 12]);
         bytes.extend([last, disposition, losses, reserved]);

@@ -176,9 +176,13 @@ impl FrameSender {
         })
     }
 
-    /// Returns the current estimate of the round-trip time. It is zero for a connection in memory.
+    /// Returns the shortest round-trip time of the path, or zero for a connection in memory.
+    ///
+    /// The average would include each moment in which a process was busy, and stay high for a long time after it.
     pub fn round_trip(&self) -> Duration {
-        self.quic.as_ref().map_or(Duration::ZERO, quinn::Connection::rtt)
+        let path = self.quic.as_ref().map(|quic| quic.stats().path);
+        // The minimum includes the delay of acknowledgements, which all of them have on a quiet link.
+        path.map_or(Duration::ZERO, |path| path.min_rtt.min(path.rtt))
     }
 
     /// Returns whether the link uses only TCP, because UDP does not reach the agent. For a connection, only a detour changes this.
