@@ -5,6 +5,10 @@ The client speaks just enough HTTP/1.1, because it shares the processors with th
 
 import asyncio
 import contextlib
+import functools
+import itertools
+import json
+import math
 import random
 import re
 import resource
@@ -40,6 +44,25 @@ class Result(NamedTuple):
 Schedule = list[tuple[float, Request]]
 
 
+def numbered_requests(
+    seed: int = 0, varies: bool = False, max_work: float = math.inf, key: str = ""
+) -> Iterator[Request]:
+    """Yields requests whose answer is their body. If their work `varies`, it is exponential with a mean of 1."""
+    generator = random.Random(seed)
+    for number in itertools.count():
+        work = round(min(generator.expovariate(1), max_work), 3) if varies else 1
+        item = {"number": number, "work": work}
+        yield Request(json.dumps(item).encode(), functools.partial(ends_with, item), work, key)
+
+
+def ends_with(item: object, body: bytes) -> bool:
+    """Returns whether the body, or the last event in it, is the item."""
+    try:
+        return bool(json.loads(body.rpartition(b"data:")[2]) == item)
+    except ValueError:
+        return False
+
+
 def poisson(requests: Iterator[Request], rate: float, start: float, end: float, seed: int) -> Schedule:
     """Returns the arrivals of a Poisson process, given that their number is the expected one."""
     generator = random.Random(f"{seed} {start}")
@@ -59,11 +82,12 @@ def allow_many_connections() -> None:
 
 
 class Client:
-    """Posts to `/inference` at random ones of the `addresses`, and disconnects `patience` seconds after the arrival."""
+    """Posts to `path` at random ones of the `addresses`, and disconnects `patience` seconds after the arrival."""
 
-    def __init__(self, addresses: Sequence[str], patience: float) -> None:
+    def __init__(self, addresses: Sequence[str], patience: float, path: str = "/inference") -> None:
         self._addresses = addresses
         self._patience = patience
+        self._path = path
         self._idle: dict[str, list[Connection]] = {address: [] for address in addresses}
 
     def send(self, schedule: Schedule) -> list[Result]:
@@ -80,23 +104,21 @@ class Client:
 
         return asyncio.run(run())
 
-    def measure_capacity(self, requests: Iterator[Request], clients: int, seconds: float) -> float:
-        """Returns the answers per second for clients that each wait for an answer before their next request."""
+    def repeat(self, requests: Iterator[Request], starts: Iterable[float], end: float) -> list[Result]:
+        """Runs a client from each of the `starts` until `end`. It waits for each answer before its next request."""
+        results: list[Result] = []
 
-        async def repeat() -> float:
-            results: list[Result] = []
-            while self._now() < seconds or len(results) < 2:
+        async def run_client(start: float) -> None:
+            await asyncio.sleep(start)
+            while self._now() < end:
                 results.append(await self._post(next(requests), self._now()))
-            if failures := {each.outcome for each in results} - {RIGHT}:
-                raise RuntimeError(f"requests failed without overload: {failures}")
-            # Only whole cycles count, so neither the start nor the size of batches distorts the rate.
-            return answer_rate(results, results[0].finished, results[-1].finished)
 
-        async def run() -> float:
+        async def run() -> None:
             with self._run():
-                return sum(await asyncio.gather(*(repeat() for _ in range(clients))))
+                await asyncio.gather(*map(run_client, starts))
 
-        return asyncio.run(run())
+        asyncio.run(run())
+        return results
 
     @contextlib.contextmanager
     def _run(self) -> Iterator[None]:
@@ -133,7 +155,7 @@ class Client:
             cleanup.callback(writer.close)
             key = f"authorization: Bearer {request.key}\r\n" if request.key else ""
             headers = f"host: {address}\r\n{key}content-type: application/json\r\ncontent-length: {len(request.body)}"
-            writer.write(f"POST /inference HTTP/1.1\r\n{headers}\r\n\r\n".encode() + request.body)
+            writer.write(f"POST {self._path} HTTP/1.1\r\n{headers}\r\n\r\n".encode() + request.body)
             head = (await reader.readuntil(b"\r\n\r\n")).decode().lower()
             body = await read_body(reader, head)
             if "\nconnection: close" not in head:

@@ -1,9 +1,5 @@
 """The three experiments of shapes.py. Each yields the figures of one round."""
 
-import functools
-import itertools
-import json
-import random
 import statistics
 from argparse import Namespace
 from collections import Counter
@@ -11,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
-from arrivals import RIGHT, Client, Request, Result, answer_rate, poisson
+from arrivals import RIGHT, Client, Result, answer_rate, numbered_requests, poisson
 from setups import Service
 
 # Longer than all timeouts of workers, so the server ends the request.
@@ -41,13 +37,12 @@ class Overload:
     timeout: float = 3
     patience: float = PATIENT
     varies: bool = False
-    #: Enough waiting clients to keep all replicas busy.
-    clients: int = 16
+    #: Requests per second, by arithmetic: replicas times the size of a batch, divided by its time.
+    capacity: float = 4 / 0.2
 
     def run(self, service: Service, options: Namespace) -> Iterator[Row]:
-        client, requests = Client(service.addresses, self.patience), self.requests(options.seed)
-        capacity = self.measure_capacity(service, requests)
-        limit = min(self.timeout, self.patience)
+        client, requests = Client(service.addresses, self.patience), numbered_requests(options.seed, self.varies)
+        capacity, limit = self.capacity, min(self.timeout, self.patience)
         calm = poisson(requests, CALM * capacity, 0, limit + 3, options.seed)
         before = client.send(calm)
         for load in options.loads:
@@ -65,16 +60,6 @@ class Overload:
             }
             yield Row({f"Load {load:g}": answer_rate(results, settled, end) / capacity}, details)
 
-    def requests(self, seed: int, key: str = "") -> Iterator[Request]:
-        generator = random.Random(seed)
-        for number in itertools.count():
-            work = round(generator.expovariate(1), 3) if self.varies else 1
-            item = {"number": number, "work": work}
-            yield Request(json.dumps(item).encode(), functools.partial(ends_with, item), work, key)
-
-    def measure_capacity(self, service: Service, requests: Iterator[Request]) -> float:
-        return Client(service.addresses, PATIENT).measure_capacity(requests, self.clients, seconds=6)
-
 
 class Flood(Overload):
     """One key sends ten times the capacity, and another a fifth of it."""
@@ -83,11 +68,12 @@ class Flood(Overload):
     caption = "One API key floods the service"
 
     def run(self, service: Service, options: Namespace) -> Iterator[Row]:
-        flood, modest = (self.requests(options.seed, key) for key in service.keys)
-        capacity, end = self.measure_capacity(service, flood), 3 * options.seconds
+        flood, modest = (numbered_requests(key=key) for key in service.keys)
+        client, capacity, end = Client(service.addresses, self.patience), self.capacity, 3 * options.seconds
+        client.send(poisson(flood, CALM * capacity, 0, 3, options.seed))  # the flood meets a service in use
         schedule = poisson(flood, 10 * capacity, 0, end, options.seed)
         schedule += poisson(modest, capacity / 5, 0, end, options.seed + 1)
-        results = Client(service.addresses, self.patience).send(schedule)
+        results = client.send(schedule)
         others = [each for each in results if each.request.key == service.keys[1]]
         shares = {
             "Both keys, share of capacity": answer_rate(results, 0, end) / capacity,
@@ -103,7 +89,7 @@ class Failing(Overload):
 
     def run(self, service: Service, options: Namespace) -> Iterator[Row]:
         first = 3
-        schedule = poisson(self.requests(options.seed), 20, 0, first + 3 * options.seconds, options.seed)
+        schedule = poisson(numbered_requests(), 20, 0, first + 3 * options.seconds, options.seed)
         results = Client(service.addresses, self.patience).send(schedule)
         shares = {
             f"Failed in the first {first} s": failed_share([each for each in results if each.due < first]),
@@ -111,14 +97,6 @@ class Failing(Overload):
         }
         status = {"Error in status": str("the device is lost" in service.status())} if service.status else {}
         yield Row(shares, status | describe(results))
-
-
-def ends_with(item: object, body: bytes) -> bool:
-    """Returns whether the body, or the last event in it, is the item."""
-    try:
-        return bool(json.loads(body.rpartition(b"data:")[2]) == item)
-    except ValueError:
-        return False
 
 
 def failed_share(results: list[Result]) -> float:

@@ -9,9 +9,17 @@ from typing import NamedTuple
 from kit import Cluster, fetch, free_address
 
 SCRIPT = Path(__file__).resolve().parent / "service/server.py"
+# Gets no requests, but links the nodes in both directions.
+IDLE_PIPELINE = {
+    "pipeline": "idle",
+    "source": SCRIPT.parent,
+    "stages": [{"name": name, "worker": "server:Sleep", "replicas": 2} for name in ("first", "second")],
+    "routes": [{"path": "/idle"}],
+}
 
 
 class Service(NamedTuple):
+    #: An address that is repeated gets more requests.
     addresses: list[str]
     keys: list[str]
     #: Returns the text of `mosectl status`. `None` for a script.
@@ -33,8 +41,10 @@ def start_script(sandbox: Cluster, key_count: int) -> Service:
 def start_cluster(cluster: Cluster, key_count: int) -> Service:
     cluster.start(agents=2, gateways=2)
     keys = [cluster.mosectl("key", "create", f"--name=key-{number}") for number in range(key_count)]
+    cluster.deploy(IDLE_PIPELINE)
     cluster.deploy(SCRIPT, *(["--keys=required"] if keys else []))
-    return Service([url.removeprefix("http://") for url in cluster.urls], keys, lambda: cluster.mosectl("status"))
+    busy, quiet = (url.removeprefix("http://") for url in cluster.urls)
+    return Service([busy, busy, busy, quiet], keys, lambda: cluster.mosectl("status"))
 
 
 SETUPS = {"script": start_script, "cluster": start_cluster}

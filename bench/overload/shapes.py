@@ -17,16 +17,17 @@ from figures import log, spread, table
 from setups import SETUPS, serve
 
 # Neighbors take about the same time, because they run together. A caller has 6 s in the queue, and 6 s in `forward`.
+# The capacities follow from service/server.py. With many tenants, a batch has one request.
 SHAPES = {
     "loop": Overload("loop", timeout=12),
     "fan-out": Overload("fan-out", timeout=12),
     "fixed": Overload("sleep"),
-    "varying": Overload("sleep", varies=True, clients=12),
-    "batches": Overload("batches", clients=64),
-    "slow": Overload("slow", clients=4),
-    "few-tenants": Overload("few-tenants", clients=96),
-    "slow-batches": Overload("slow-batches", clients=8),
-    "many-tenants": Overload("many-tenants"),
+    "varying": Overload("sleep", varies=True),
+    "batches": Overload("batches", capacity=4 * 4 / 0.4),
+    "slow": Overload("slow", capacity=4 / 0.5),
+    "few-tenants": Overload("few-tenants", capacity=4 * 8 / 0.36),
+    "slow-batches": Overload("slow-batches", capacity=4 / 0.8),
+    "many-tenants": Overload("many-tenants", capacity=4 / 0.22),
     "stages": Overload("stages"),
     "generator": Overload("generator"),
     "engine": Overload("engine", timeout=600, patience=3),
@@ -38,7 +39,7 @@ SHAPES = {
     "keys": Flood("sleep"),
     "keys-stages": Flood("stages"),
     "keys-loop": Flood("loop"),
-    "keys-tenants": Flood("many-tenants"),
+    "keys-tenants": Flood("many-tenants", capacity=4 / 0.22),
     "keys-full": Flood("short-queue"),
     "failing": Failing("failing"),
 }
@@ -89,7 +90,7 @@ def measure(case: Case, seed: int, started: Barrier, options: argparse.Namespace
             try:
                 service = running.enter_context(serve(case.venv, case.setup, shape.service, shape.key_count))
             finally:
-                started.wait()  # the starts of other cases would lower the measured capacity
+                started.wait()  # the starts of other cases would slow down this one
             for row in shape.run(service, argparse.Namespace(**vars(options) | {"seed": seed})):
                 shares |= row.shares
                 log(*case, f"seed {seed}:", *row)

@@ -1,10 +1,12 @@
 """An engine that returns each body after a pause. Arguments: its socket, its number of slots, and the seconds.
 
-Further requests wait in order. The engine skips those whose connection has closed.
+The pause is these seconds times the `work` in the body. Further requests wait in order.
+The engine skips those whose connection has closed.
 """
 
 import asyncio
 import contextlib
+import json
 import re
 import sys
 
@@ -18,7 +20,7 @@ async def main(path: str, slots: asyncio.Semaphore, seconds: float) -> None:
                     async with slots:
                         if reader.at_eof():
                             return
-                        await asyncio.sleep(seconds)
+                        await asyncio.sleep(seconds * json.loads(body)["work"])
                 writer.write(b"HTTP/1.1 200 OK\r\ncontent-length: %d\r\n\r\n%b" % (len(body), body))
 
     server = await asyncio.start_unix_server(serve, path, backlog=1024)

@@ -10,8 +10,9 @@ from typing import Any
 import mosec
 from mosec import Handle, Runtime, Server, Worker
 
-REPLICAS = 2
-SECONDS = 0.1
+# shapes.py computes the capacities from these numbers, and from the sizes and times of batches.
+REPLICAS = 4
+SECONDS = 0.2
 CALLS = 3
 Item = dict[str, Any]
 
@@ -27,7 +28,7 @@ class Sleep(Worker):
 
 class Batch(Worker):
     def forward(self, items: list[Item]) -> list[Item]:
-        time.sleep(0.24 + 0.02 * len(items))
+        time.sleep(0.24 + 0.04 * len(items))
         return items
 
 
@@ -47,7 +48,7 @@ class Tenants(Worker):
         return random.Random(item["number"]).randrange(self.count)
 
     def forward(self, items: list[Item]) -> list[Item]:
-        time.sleep(SECONDS + 0.01 * len(items))
+        time.sleep(SECONDS + 0.02 * len(items))
         return items
 
 
@@ -87,9 +88,9 @@ def create_server(shape: str) -> Server:
         case "sleep" | "short-queue":
             server.append_worker(Sleep, num=REPLICAS)
         case "slow":
-            server.append_worker(Sleep, num=REPLICAS, args={"seconds": 5 * SECONDS})
+            server.append_worker(Sleep, num=REPLICAS, args={"seconds": 0.5})
         case "batches":
-            server.append_worker(Batch, num=REPLICAS, max_batch_size=8)
+            server.append_worker(Batch, num=REPLICAS, max_batch_size=4)
         case "slow-batches":
             server.append_worker(SlowBatch, max_batch_size=4)
         case "few-tenants" | "many-tenants":
@@ -109,7 +110,7 @@ def create_server(shape: str) -> Server:
             command = f"python engine.py {{socket}} {slots} {slots * SECONDS}"
             server.append_engine(command, replicas=REPLICAS, route="/inference", **limit)
         case "failing":
-            server.append_worker(FirstFails, num=4)
+            server.append_worker(FirstFails, num=4, args={"seconds": 0.1})
     return server
 
 
