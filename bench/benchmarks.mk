@@ -37,6 +37,9 @@ bench-overload: $(if $(MEASURE),,install-wheel) ## measure the answers in time u
 bench-overload-plot: $(if $(MEASURE),,install-wheel) $(patsubst %,target/%-venv/.installed,autoscaling models reference) ## overload a real model, beside MOSEC, LitServe and Ray Serve (needs unshare and ip)
 	PYTHONPATH=bench $(MODELS)/bin/python bench/overload/peers.py $(or $(MEASURE),$(VENV)) $(OVERLOAD_ARGS)
 
+bench-fleet: $(if $(MEASURE),,$(VENV)/.test install-wheel) $(if $(WITH_RAY),target/autoscaling-venv/.installed) ## compare clusters of many shapes with their capacity and an ideal queue; WITH_RAY=1 adds Ray Serve (needs unshare and ip)
+	PYTHONPATH=bench:tests $(PYTHON) bench/fleet/compare.py $(or $(MEASURE),$(VENV)) $(if $(WITH_RAY),--ray target/autoscaling-venv) $(FLEET_ARGS)
+
 bench-advice: $(if $(MEASURE),,install-wheel) ## plant four problems, and measure the effect of the advice of `mosectl status` (needs wrk)
 	$(or $(MEASURE),$(VENV))/bin/python bench/advice.py
 

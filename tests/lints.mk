@@ -21,6 +21,7 @@ check-python: $(VENV)/.test ## run Ruff and mypy
 	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/figures.py bench/autoscaling/*.py bench/offline.py
 	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/figures.py bench/overload/*.py bench/overload/service/*.py
 	MYPYPATH=python-worker/python:tests:bench $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/hosts/*.py
+	MYPYPATH=python-worker/python:tests:bench $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/fleet/*.py bench/fleet/service/*.py
 	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/figures.py bench/sockets/*.py bench/sockets/service/*.py
 	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/figures.py bench/fine_tunes/*.py $(addprefix examples/lora/,lora_model.py make_adapters.py server.py)
 	MYPYPATH=python-worker/python $(MYPY)/scripts $(WITHOUT_PACKAGES) examples/tensors/client.py $(addprefix examples/speech/,captions.py realtime_api.py utterances.py)

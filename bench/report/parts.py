@@ -46,6 +46,12 @@ PARTS = {
         "--rounds 3 --seconds 5 --loads 0.8 2 10",
         f"--loads 2 --limits 1 {_ONCE}",
     ),
+    "fleet": Part(
+        f"{_PYTHON} bench/fleet/compare.py {{tools}} {_RAY}",
+        1200,
+        "--rounds 3 --seconds 30",
+        f"--shapes chain engine websockets jobs --ray-forms tuned {_ONCE}",
+    ),
     "hosts": Part(
         f"{_PYTHON} bench/hosts/compare.py {{wheel}} --mosec target/reference-venv {_RAY}",
         370,
