@@ -4,11 +4,12 @@ import argparse
 import contextlib
 import signal
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from typing import NamedTuple
 
 from figures import log, spread, table
+from kit import Cluster
 from loads import LOAD, Figures, Settings, measure
 from offline import leave_network
 from overload.arrivals import allow_many_connections
@@ -49,18 +50,24 @@ def measure_layout(layout: Layout, options: argparse.Namespace) -> Iterator[Row]
     with contextlib.ExitStack() as running:
         clusters = {venv: running.enter_context(start_cluster(venv, layout)) for venv in options.venvs}
         for first in range(0, len(cases), options.parallel):
-            with contextlib.ExitStack() as deployed:
-                # All start before any is measured, because a start needs much more CPU time than the load.
-                services = {
-                    case: deployed.enter_context(deploy(clusters[case.venv], case.shape, SHAPES[case.shape]))
-                    for case in cases[first : first + options.parallel]
-                }
-                with ThreadPoolExecutor(len(services)) as threads:
-                    runs = [
-                        threads.submit(measure_rounds, label(case, options), case.shape, addresses, options)
-                        for case, addresses in services.items()
-                    ]
-                yield from (run.result() for run in runs)
+            yield from measure_group(cases[first : first + options.parallel], clusters, options)
+
+
+def measure_group(cases: list[Case], clusters: dict[Path, Cluster], options: argparse.Namespace) -> list[Row]:
+    def start(case: Case) -> list[str]:
+        return deploy(clusters[case.venv], case.shape, SHAPES[case.shape])
+
+    def run(case: Case, addresses: list[str]) -> Row:
+        title = f"{case.shape}, {case.venv}" if len(options.venvs) > 1 else case.shape
+        return measure_rounds(title, case.shape, addresses, options)
+
+    with ThreadPool(len(cases)) as threads:
+        # All start before any is measured, because a start needs much more CPU time than the load.
+        services = threads.map(start, cases)
+        rows = threads.starmap(run, zip(cases, services, strict=True))
+    for case in cases:
+        clusters[case.venv].mosectl("delete", case.shape)
+    return rows
 
 
 def measure_ray(form: str, options: argparse.Namespace) -> Row:
@@ -76,10 +83,6 @@ def measure_rounds(title: str, shape: str, addresses: Sequence[str], options: ar
         log(f"{title}, seed {seed}: rate {figures.rate:.3f}, {figures.details}")
         rounds.append(figures)
     return title, rounds
-
-
-def label(case: Case, options: argparse.Namespace) -> str:
-    return f"{case.shape}, {case.venv}" if len(options.venvs) > 1 else case.shape
 
 
 def format_row(row: Row) -> list[str]:
@@ -99,7 +102,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--shapes", nargs="*", choices=SHAPES, default=list(SHAPES), metavar="NAME", help="%(choices)s")
     parser.add_argument("--seconds", type=float, default=20, help="length of the random load (%(default)s)")
     parser.add_argument("--clients", type=int, default=2, help="for each request that can run at once (%(default)s)")
-    parser.add_argument("--parallel", type=int, default=4, help="pipelines with load at the same time (%(default)s)")
+    parser.add_argument("--parallel", type=int, default=5, help="pipelines with load at the same time (%(default)s)")
     parser.add_argument("--rounds", type=int, default=1, help="each has its own seed")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--ray", type=Path, metavar="VENV", help="also measure the chain with Ray Serve from here")

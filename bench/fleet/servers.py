@@ -26,13 +26,11 @@ def start_cluster(venv: Path, layout: Layout) -> Iterator[Cluster]:
         cluster.assert_running()
 
 
-@contextlib.contextmanager
-def deploy(cluster: Cluster, name: str, shape: Shape) -> Iterator[list[str]]:
-    """Yields the addresses of the gateways, each as often as its share of the traffic."""
+def deploy(cluster: Cluster, name: str, shape: Shape) -> list[str]:
+    """Returns the addresses of the gateways, each as often as its share of the traffic."""
     cluster.deploy(manifest(name, shape))
     addresses = (url.removeprefix("http://") for url in cluster.urls)
-    yield [address for address, share in zip(addresses, shape.traffic, strict=True) for _ in range(share)]
-    cluster.mosectl("delete", name)
+    return [address for address, share in zip(addresses, shape.traffic, strict=True) for _ in range(share)]
 
 
 @contextlib.contextmanager
