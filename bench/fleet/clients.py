@@ -6,6 +6,7 @@ import json
 import random
 import time
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 
 from kit import fetch, wait_until
 from overload.arrivals import RIGHT, WRONG, Client, Request, Result, Schedule
@@ -16,6 +17,8 @@ UPGRADE = (
 )
 # Parts of a frame: the first byte of a whole text message, and the bit of the second byte that announces a mask.
 TEXT, MASKED = 0x81, 0x80
+# Each submission waits for the disk, so a single client could be slower than the replicas.
+SUBMITTERS = 32
 
 
 class WebSocketClient(Client):
@@ -48,13 +51,18 @@ class JobClient:
         self._path = path
 
     def send(self, schedule: Schedule) -> list[Result]:
-        start, balancer, submitted = time.monotonic(), random.Random(0), []
-        for due, request in schedule:
-            time.sleep(max(start + due - time.monotonic(), 0))
-            sent = time.monotonic() - start
-            submitted.append((request, due, sent, self._submit(balancer.choice(self._addresses), request)))
+        start, balancer, submissions = time.monotonic(), random.Random(0), []
+
+        def submit(address: str, request: Request) -> tuple[float, str]:
+            return time.monotonic() - start, self._submit(address, request)
+
+        with ThreadPoolExecutor(SUBMITTERS) as threads:
+            for due, request in schedule:
+                time.sleep(max(start + due - time.monotonic(), 0))
+                submissions.append(threads.submit(submit, balancer.choice(self._addresses), request))
         results = []
-        for request, due, sent, url in submitted:
+        for (due, request), submission in zip(schedule, submissions, strict=True):
+            sent, url = submission.result()
             answer = json.loads(self._wait_for_result(url))
             outcome = RIGHT if request.is_right(json.dumps(answer["item"]).encode()) else WRONG
             results.append(Result(request, due, sent, answer["finished"] - start, outcome))
