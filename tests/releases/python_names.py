@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-MODULES = ["mosec", "mosec.errors", "mosec.mixin", "mosec.protocol", "mosec.testing"]
+MODULES = ["mosec", "mosec.errors", "mosec.mixin", "mosec.protocol", "mosec.testing", "mosec.workers"]
 # Mixins import these packages, but their names and parameters do not depend on them.
 OPTIONAL_PACKAGES = ["msgpack", "msgspec", "numbin", "pyarrow", "redis"]
 # Each option accepts at least one of these values, and has another default.

@@ -4,6 +4,7 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+import apps
 import graphs
 import scenario
 import teams
@@ -76,6 +77,11 @@ def _fill(cluster: ReleaseCluster, prefix: str, certificates: dict[str, str]) ->
         certificates |= teams.add_users(cluster, prefix)
         teams.add_idle(cluster, prefix)
     requests += graphs.add_graph(cluster, f"{prefix}-graph")
+    if cluster.has_app_settings:
+        requests += apps.add_engine(cluster, f"{prefix}-app", route=f"/{prefix}-app")
+        requests += apps.add_tool(cluster, f"{prefix}-tool")
+        apps.add_unplaced(cluster, f"{prefix}-unplaced")
+        apps.delete_job(cluster, f"{prefix}-graph")
     scenario.add_records(cluster, f"{prefix}-spare")
     scenario.wait_until_settled(cluster)
     return requests
@@ -87,6 +93,8 @@ def _record_up(programs: Path, names: dict[str, Any], target: Path) -> dict[str,
         requests = scenario.add_rollback(cluster, "local")
         if has_teams := cluster.has("mosectl secret"):
             requests += teams.add_reader(cluster, "local")
+        if cluster.has_app_settings:
+            requests += apps.add_engine(cluster, "root", route="/")
         cluster.mosectl("token", "create", "--role=viewer")
         scenario.wait_until_settled(cluster)
         expected = {"requests": requests, "reports": scenario.reports(cluster)}

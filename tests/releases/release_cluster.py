@@ -39,6 +39,10 @@ class ReleaseCluster(Cluster):
     def has_jobs_and_calls(self) -> bool:
         return self.has("mosec-gateway", "--job-store")
 
+    @property
+    def has_app_settings(self) -> bool:
+        return "conda" in self.names["manifest"]
+
     def has(self, command: str, flag: str = "--help") -> bool:
         return flag in self.names["commands"].get(command, {})
 

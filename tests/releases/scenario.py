@@ -57,7 +57,7 @@ def manifest(name: str) -> dict[str, Any]:
         "max_request_size": "3MiB",
         "keys": "required",
         "stages": [first, {"name": "last", "worker": "server:Reply", "delivery": "at_most_once"}],
-        "routes": [{"path": f"/{name}", "stages": ["first", "last"], "methods": ["POST", "PUT"]}],
+        "routes": [{"path": f"/{name}", "stages": ["first", "last"], "methods": ["POST", "PUT"], "timeout": "19s"}],
         "rollout": {
             "max_parallel": 2,
             "min_healthy_time": "1ms",

@@ -15,7 +15,8 @@ class Name(Worker):
 """
 
 
-@pytest.mark.parametrize("old_role", ["gateway", pytest.param("agent", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("old_role", ["gateway", "agent"])
 def test_the_name_is_missing_behind_an_old_process(tmp_path, old_role):
     (tmp_path / "workers.py").write_text(WORKERS)
     options = {"gateway": {}, "agent": {}, old_role: {"programs": builder.install("92b1b640")}}

@@ -66,12 +66,13 @@ PATH, CALLS_PATH = "/load", "/calls"
 # Links treat frames above 32 KiB differently from small ones.
 BODY_SIZES = [1, 300, 5_000, 40_000, 1, 300, 5_000, 600_000]
 
+# Each node has two replicas of the first stage, which gateways of both builds have to share.
 # The second stage has one replica, so that requests from the other node have to use a link between the agents.
 MANIFEST = {
     "pipeline": "load",
     "timeout": "30s",
     "stages": [
-        {"name": "first", "worker": "server:First", "replicas": 2, "spread": {"by": "node"}, "timeout": "30s"},
+        {"name": "first", "worker": "server:First", "replicas": 4, "spread": {"by": "node"}, "timeout": "30s"},
         {"name": "second", "worker": "server:Second", "args": {"separator": "\n"}, "timeout": "30s"},
     ],
     "routes": [{"path": PATH, "stages": ["first", "second"]}],
@@ -267,7 +268,9 @@ def test_no_request_fails_during_a_rolling_upgrade(release: Release, cluster: Re
             upgrade.replace_member(name, PROGRAMS)
 
         (revision,) = cluster.json("describe", "load")["revisions"]
-        (last,) = [replica["node"] for replica in revision["replicas"] if replica["stage"] == "second"]
+        placed = [(replica["stage"], replica["node"]) for replica in revision["replicas"]]
+        assert [placed.count(("first", name)) for name in AGENTS] == [2, 2]
+        (last,) = [node for stage, node in placed if stage == "second"]
         (first,) = set(AGENTS) - {last}
         upgrade.replace_agent(first, drains=False)
         mixed = (str(PROGRAMS.parent), str(old.resolve().parent))

@@ -10,7 +10,8 @@
 //! Each record on disk and on the wire starts with the lowest format that can represent it. A build that is too old for
 //! a record therefore reports an error instead of guessing, and never continues with a different state.
 //!
-//! Formats 1 to 4 are released, and a test compares them with the records of the releases. Additions go into format 5:
+//! Formats 1 to 5 are released, and a test compares them with the records of the releases. Additions go into format 6.
+//! The first one defines its constant and raises [`Formats::BUILD`]. For each addition:
 //! 1. List the new fields with their format in `stored_fields.txt`. A test prints the missing lines.
 //! 2. Return the format for the new command or field in `Command::format`.
 //! 3. If the cluster can work without the addition, remove it in `Command::adapted_to` until the format is
@@ -64,9 +65,9 @@ pub const THIRD: Format = Format(3);
 /// Engines get `include_usage` and `sticky_responses`, and stages get `calls` and `preload`.
 /// `model_files` get paths and URLs, routes get `jobs`, and the revision log gets `stage_nodes`.
 pub const FOURTH: Format = Format(4);
-/// The fifth format, which is not released yet. It adds `conda`, the `timeout` of routes, attributes in lists of files, and
-/// `jobs_of` of keys. Engines get `sessions` and the route `/`.
-/// Workers get `affinity`.
+/// The fifth format. It adds `conda`, the `timeout` and `protocol` of routes, requests above 64 MiB, attributes in lists of
+/// files, `jobs_of` of keys, and changes of jobs in the audit trail.
+/// Engines get `sessions` and the route `/`, and workers get `affinity` and WebSockets.
 pub const FIFTH: Format = Format(5);
 
 impl Default for Format {
