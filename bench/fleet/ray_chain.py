@@ -7,7 +7,9 @@ from typing import Any
 from offline import serve_with_ray
 from shapes import SECONDS
 
-FORMS = ("defaults", "tuned", "capacity-queue")
+# The default lets five requests wait at a busy replica while others are idle.
+MAX_REQUESTS = {"one-request": 1, "two-requests": 2}
+FORMS = ("defaults", *MAX_REQUESTS, "capacity-queue")
 
 
 def routing(form: str) -> dict[str, Any]:
@@ -16,11 +18,11 @@ def routing(form: str) -> dict[str, Any]:
 
     if form == "defaults":
         return {}
-    # The default lets five requests wait at a busy replica while others are idle.
-    options: dict[str, Any] = {"max_ongoing_requests": 1}
-    if form == "tuned":
-        # If both replicas that the router has drawn are busy, it sleeps, by default for 25 to 500 ms.
-        return options | {"request_router_config": RequestRouterConfig(initial_backoff_s=0.005, max_backoff_s=0.02)}
+    if form in MAX_REQUESTS:
+        # If both replicas that the router has drawn are full, it pauses, by default for up to 500 ms. With much shorter
+        # pauses than these, its probes use up the processors.
+        router = RequestRouterConfig(max_backoff_s=0.05)
+        return {"max_ongoing_requests": MAX_REQUESTS[form], "request_router_config": router}
     queue = DeploymentActorConfig(
         name="queue",
         actor_class="ray.serve.experimental.capacity_queue:CapacityQueue",
@@ -31,7 +33,7 @@ def routing(form: str) -> dict[str, Any]:
         request_router_class="ray.serve.experimental.capacity_queue_router:CapacityQueueRouter",
         request_router_kwargs={"capacity_queue_actor_name": queue.name},
     )
-    return options | {"deployment_actors": [queue], "request_router_config": router}
+    return {"max_ongoing_requests": 1, "deployment_actors": [queue], "request_router_config": router}
 
 
 def application(form: str, replicas: int) -> Any:

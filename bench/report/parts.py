@@ -48,9 +48,9 @@ PARTS = {
     ),
     "fleet": Part(
         f"{_PYTHON} bench/fleet/compare.py {{tools}} {_RAY}",
-        1200,
+        1300,
         "--rounds 3 --seconds 30",
-        f"--shapes chain engine websockets jobs --ray-forms tuned {_ONCE}",
+        f"--shapes chain engine websockets jobs --ray-forms capacity-queue {_ONCE}",
     ),
     "hosts": Part(
         f"{_PYTHON} bench/hosts/compare.py {{wheel}} --mosec target/reference-venv {_RAY}",
