@@ -118,6 +118,7 @@ pub(crate) fn samples() -> Vec<Frame> {
                 needs_answer: false,
             },
         },
+        Frame::Ping,
     ]
 }
 

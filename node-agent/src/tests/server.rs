@@ -91,12 +91,15 @@ impl TestLink {
         self.last_batch
     }
 
-    /// Returns the next frame that `is_skipped` does not match, or `None` if the agent has closed the link.
+    /// Returns the next frame that `is_skipped` does not match and that is no ping, or `None` if the agent has closed the link.
     async fn next_except(&mut self, is_skipped: impl Fn(&Frame) -> bool) -> Option<Frame> {
         within("frame", async {
             loop {
                 let frame = self.connection.receiver.next().await.unwrap();
-                if !frame.as_ref().is_some_and(&is_skipped) {
+                if !frame
+                    .as_ref()
+                    .is_some_and(|frame| *frame == Frame::Ping || is_skipped(frame))
+                {
                     return frame;
                 }
             }
@@ -215,7 +218,7 @@ async fn the_upstream_of_the_last_batch_is_told_that_a_worker_is_idle() {
     let node = TestNode::new();
     let worker = node.add_worker(&node.pool(1, 0));
     // After some short batches, the upstreams get no reports of free places.
-    for _ in 0..4 {
+    for _ in 0..16 {
         let _outcomes = Arc::<TestUpstream>::default().send(&node.pool(1, 0), 0, &["a"]);
         worker.respond_to_next(&[(0, ErrorCode::Ok, "A")]);
     }

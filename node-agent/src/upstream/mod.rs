@@ -2,5 +2,6 @@
 
 mod batches;
 mod responder;
+mod round_trip;
 pub(crate) mod server;
 mod transfers;

@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::batches::{IncomingBatches, RemoteOwner};
 use super::responder::LinkResponder;
+use super::round_trip::RoundTrip;
 use super::transfers;
 use crate::agent::Agent;
 use crate::pool::Pool;
@@ -56,11 +57,10 @@ pub async fn serve_link(
     receiver.use_arena(agent.arenas());
     let batches = Arc::<IncomingBatches>::default();
     let (link, rooms) = (batches.link(), Arc::<Rooms>::default());
-    let mut windows = agent.windows.subscribe(
-        upstream,
-        Some(link),
-        sender.supports_places().then(|| rooms.clone()),
-    );
+    let supports_places = sender.supports_places();
+    let mut windows = agent
+        .windows
+        .subscribe(upstream, Some(link), supports_places.then(|| rooms.clone()));
     if !sender.supports_parts() {
         windows.hide_offers();
     }
@@ -132,9 +132,14 @@ pub async fn serve_link(
                     true => Err(ErrorCode::UnknownStage),
                     false => find_pool(&agent, &mut batch),
                 };
-                let link_time = round_trip.get(&sender) + receiver.transfer_time();
+                let link_time = round_trip.time() + receiver.transfer_time();
                 handle_batch(pool, batch, missing, is_allowed, link_time, &batches, &sender);
+                if supports_places && round_trip.begin_ping(Instant::now()) {
+                    // Frames without a body are never too large.
+                    let _ = sender.send(Frame::Ping);
+                }
             }
+            Ok(Some(Frame::Ping)) => round_trip.end_ping(Instant::now()),
             Ok(Some(Frame::Demand { stage, demand })) => {
                 let is_for_upstream = |pool: &Arc<Pool>| upstream.sends_to(&pool.spec, stage.stage);
                 if let Some(pool) = agent.pool(stage).filter(is_for_upstream) {
@@ -173,20 +178,6 @@ pub async fn serve_link(
         () = time_limit => {}
     }
     error
-}
-
-/// The round-trip time of a link. Reading it locks the connection, so it is not read for each batch.
-#[derive(Default)]
-struct RoundTrip(Option<(Instant, Duration)>);
-
-impl RoundTrip {
-    const MAX_AGE: Duration = Duration::from_millis(100);
-
-    fn get(&mut self, sender: &FrameSender) -> Duration {
-        let now = Instant::now();
-        self.0.take_if(|(read_at, _)| now >= *read_at + Self::MAX_AGE);
-        self.0.get_or_insert_with(|| (now, sender.round_trip())).1
-    }
 }
 
 /// Cancels `stop` when the upstream has had time to replace an outdated link.

@@ -163,6 +163,8 @@ async fn receive(
             Ok(Some(Frame::Credit { batch })) => link.on_credit(batch),
             Ok(Some(Frame::Idle { stage })) => registry.report_idle(stage, id),
             Ok(Some(Frame::Room { stage, room })) => registry.set_room(stage, id, room),
+            // Frames without a body are never too large.
+            Ok(Some(Frame::Ping)) => _ = link.sender.send(Frame::Ping),
             Ok(Some(Frame::Heartbeat)) => {}
             // A draining node gets no further batches, so its windows no longer apply.
             Ok(Some(Frame::Window { .. })) if *has_drained => {}

@@ -25,8 +25,8 @@ const MAX_PREFETCHED_BYTES: usize = 32 << 20;
 /// [`Pace`] averages about this number of batches.
 const PACE_MEMORY: f64 = 32.0;
 
-/// One quick batch says little about a model whose times vary.
-const MIN_PACE_SAMPLES: f64 = 4.0;
+/// A few quick batches say little about a model whose times vary.
+const MIN_PACE_SAMPLES: f64 = 16.0;
 
 /// [`Pace`] keeps its depth while the time of a batch is within this factor of one that has this depth.
 const PACE_TOLERANCE: f64 = 1.25;

@@ -23,6 +23,7 @@
 //! | `Window` | replicas (4 bytes), limit (4 bytes) |
 //! | `Demand`, `Room` | see `places.rs`; only with the ALPN name `mosec/3` |
 //! | `Credit`, `Idle`, `Drain`, `Heartbeat` | empty |
+//! | `Ping` | empty; only with `mosec/3` |
 //!
 //! The decoder trusts no length: it compares each one with the available bytes before it allocates memory. Payloads are
 //! slices of the body, except for large ones that were received in the arena.
@@ -127,10 +128,11 @@ pub enum Kind {
     Idle = 20,
     Demand = 21,
     Room = 22,
+    Ping = 23,
 }
 
 impl Kind {
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 12] = [
         Self::Batch,
         Self::Responses,
         Self::Credit,
@@ -142,6 +144,7 @@ impl Kind {
         Self::Idle,
         Self::Demand,
         Self::Room,
+        Self::Ping,
     ];
 
     fn has_items(self) -> bool {
@@ -186,6 +189,8 @@ pub enum Frame {
     Demand { stage: StageKey, demand: Demand },
     /// Agent to upstream: the free places that it may use.
     Room { stage: StageKey, room: Room },
+    /// Agent to upstream, which sends it back at once.
+    Ping,
     /// Agent to upstream: the agent stops. It finishes the batches that it has, and then closes the link.
     Drain,
     /// Agent to upstream: sent if there is nothing else to send, so that the upstream detects a frozen agent.
@@ -204,6 +209,7 @@ impl Frame {
             Self::Idle { .. } => Kind::Idle,
             Self::Demand { .. } => Kind::Demand,
             Self::Room { .. } => Kind::Room,
+            Self::Ping => Kind::Ping,
             Self::Drain => Kind::Drain,
             Self::Heartbeat => Kind::Heartbeat,
         }
@@ -236,7 +242,9 @@ impl Frame {
             Self::Window { .. } => return Ok(WINDOW_BYTES),
             Self::Demand { .. } => return Ok(DEMAND_BYTES),
             Self::Room { .. } => return Ok(ROOM_BYTES),
-            Self::Credit { .. } | Self::Idle { .. } | Self::Drain | Self::Heartbeat => return Ok(0),
+            Self::Credit { .. } | Self::Idle { .. } | Self::Ping | Self::Drain | Self::Heartbeat => {
+                return Ok(0);
+            }
         };
         match items {
             0 => Err(FrameError::NoItems),
@@ -261,7 +269,7 @@ impl Frame {
             | Self::Idle { stage }
             | Self::Demand { stage, .. }
             | Self::Room { stage, .. } => (0, 0, *stage),
-            Self::Hello { .. } | Self::Drain | Self::Heartbeat => (0, 0, unused_stage),
+            Self::Hello { .. } | Self::Ping | Self::Drain | Self::Heartbeat => (0, 0, unused_stage),
         };
         buffer.put(&MAGIC);
         buffer.put(&[VERSION, self.kind() as u8]);
@@ -285,7 +293,7 @@ impl Frame {
             }
             Self::Demand { demand, .. } => places::encode_demand(demand, buffer),
             Self::Room { room, .. } => places::encode_room(room, buffer),
-            Self::Credit { .. } | Self::Idle { .. } | Self::Drain | Self::Heartbeat => {}
+            Self::Credit { .. } | Self::Idle { .. } | Self::Ping | Self::Drain | Self::Heartbeat => {}
         }
     }
 }
@@ -388,7 +396,7 @@ impl Header {
             Kind::Window => (WINDOW_BYTES, WINDOW_BYTES),
             Kind::Demand => (DEMAND_BYTES, DEMAND_BYTES),
             Kind::Room => (ROOM_BYTES, ROOM_BYTES),
-            Kind::Credit | Kind::Idle | Kind::Drain | Kind::Heartbeat => (0, 0),
+            Kind::Credit | Kind::Idle | Kind::Ping | Kind::Drain | Kind::Heartbeat => (0, 0),
         };
         if body_bytes < min {
             return Err(FrameError::Truncated);
@@ -473,6 +481,7 @@ impl Header {
                 stage: self.stage,
                 room: places::decode_room(fields)?,
             },
+            Kind::Ping => Frame::Ping,
             Kind::Drain => Frame::Drain,
             Kind::Heartbeat => Frame::Heartbeat,
         })

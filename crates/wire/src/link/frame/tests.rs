@@ -138,7 +138,7 @@ fn frame() -> impl Strategy<Value = Frame> {
         1 => idle,
         1 => demand,
         1 => room,
-        1 => select(vec![Frame::Drain, Frame::Heartbeat]),
+        1 => select(vec![Frame::Ping, Frame::Drain, Frame::Heartbeat]),
     ]
 }
 

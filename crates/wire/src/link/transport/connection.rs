@@ -162,7 +162,7 @@ impl FrameSender {
         self.has_protocol(&[ALPN_WITH_PARTS, ALPN_WITH_PLACES])
     }
 
-    /// Returns whether the peer can decode shared windows, and their demands and rooms. Releases up to 0.4.0 cannot.
+    /// Returns whether the peer can decode shared windows, demands, rooms and pings. Releases up to 0.4.0 cannot.
     pub fn supports_places(&self) -> bool {
         self.has_protocol(&[ALPN_WITH_PLACES])
     }
@@ -174,15 +174,6 @@ impl FrameSender {
                 .and_then(|data| data.protocol)
                 .is_some_and(|protocol| names.contains(&&protocol[..]))
         })
-    }
-
-    /// Returns the shortest round-trip time of the path, or zero for a connection in memory.
-    ///
-    /// The average would include each moment in which a process was busy, and stay high for a long time after it.
-    pub fn round_trip(&self) -> Duration {
-        let path = self.quic.as_ref().map(|quic| quic.stats().path);
-        // The minimum includes the delay of acknowledgements, which all of them have on a quiet link.
-        path.map_or(Duration::ZERO, |path| path.min_rtt.min(path.rtt))
     }
 
     /// Returns whether the link uses only TCP, because UDP does not reach the agent. For a connection, only a detour changes this.
