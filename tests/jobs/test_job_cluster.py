@@ -100,9 +100,12 @@ def test_jobs_use_the_replicas_that_a_stopping_gateway_leaves(cluster: Cluster) 
     jobs += [HeldJob(cluster) for _ in range(3)]
     for job in jobs:
         job.wait_until_started()
-    for job in jobs:
+    for job in jobs[1:]:
         job.finish()
+    # The first gateway exits after its job.
+    jobs[0].gate.touch()
     cluster.daemons.pop("gateway-1").result()
+    jobs[0].finish()
 
 
 def test_status_names_the_limit_that_keeps_jobs_from_idle_replicas(cluster: Cluster) -> None:

@@ -132,7 +132,7 @@ impl Pool {
             && self.places.line.lock().places.expects_requests()
     }
 
-    /// Reserves free places for the upstreams that wait, and tells recent ones about the others.
+    /// Reserves free places for the upstreams that wait, and reports the others to recent ones.
     pub(super) fn share_places(&self, state: &State) {
         if !self.shares_places() {
             return;

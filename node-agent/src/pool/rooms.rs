@@ -17,7 +17,10 @@ pub(crate) struct Rooms {
 impl Rooms {
     pub(super) fn put(&self, stage: StageKey, mut room: Room) {
         let mut unsent = self.unsent.lock();
-        room.needs_answer |= unsent.get(&stage).is_some_and(|old| old.needs_answer);
+        if let Some(old) = unsent.get(&stage) {
+            room.needs_answer |= old.needs_answer;
+            room.last_batch = room.last_batch.max(old.last_batch);
+        }
         unsent.insert(stage, room);
         drop(unsent);
         self.has_new.notify_one();

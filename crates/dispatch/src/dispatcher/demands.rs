@@ -1,4 +1,4 @@
-//! Hot path. Tells the nodes with shared windows which requests wait for their places (ADR 96).
+//! Hot path. Reports the waiting requests to the nodes with shared windows (ADR 96).
 
 use std::sync::Arc;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use mosec_dispatch::{DispatchMetrics, Dispatcher, Links, Origin, Outcome, Registry, StageConfig};
 use mosec_shm_ring::Batch;
 use mosec_types::spec::Batching;
-use mosec_types::{ErrorCode, StageIndex, Topology};
+use mosec_types::{ErrorCode, RequestId, StageIndex, Topology};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
@@ -61,7 +61,7 @@ impl Shape {
     }
 }
 
-/// What a run has measured. Times are in milliseconds.
+/// The measurements of a run. Times are in milliseconds.
 #[derive(Default)]
 pub(super) struct Report {
     pub(super) latencies: Vec<u64>,
@@ -183,17 +183,18 @@ impl Cluster {
         let (mut waiting, mut started) = (BTreeSet::<usize>::new(), Vec::<usize>::new());
         let mut outcomes = Vec::<oneshot::Receiver<Outcome>>::new();
         let first_frames = self.traffic.sent.load(Ordering::Relaxed);
-        let mut last_frames = first_frames;
+        let mut delivered = first_frames;
         for now in 0.. {
             for id in self.start_batches(workload, now, &mut report.batches) {
                 assert!(waiting.remove(&id), "request {id} runs twice");
                 started.push(id);
                 report.starts.push(now);
             }
-            // The runtime has run all tasks since the last step, so without new frames, nothing is on its way.
+            // The runtime has run all tasks since the last step, so all frames that were delivered before it are handled.
             let frames = self.traffic.sent.load(Ordering::Relaxed);
-            let is_quiet = frames == last_frames && frames == self.traffic.delivered.load(Ordering::Relaxed);
-            last_frames = frames;
+            let is_quiet = frames == delivered;
+            delivered = self.traffic.delivered.load(Ordering::Relaxed);
+            // A part needs one more step to reach its node, and the worker is seen to start it in the step after that.
             let max_wait = if self.shape.batch_size > 1 {
                 MAX_WAIT + 2
             } else {
@@ -227,7 +228,7 @@ impl Cluster {
             }
             sleep(Duration::from_millis(1)).await;
         }
-        report.frames = last_frames - first_frames;
+        report.frames = self.traffic.sent.load(Ordering::Relaxed) - first_frames;
         report.batch_frames = self.traffic.batches.load(Ordering::Relaxed);
         report
     }
@@ -237,6 +238,7 @@ impl Cluster {
         let is_first = matches!(kind, Kind::Clients | Kind::Jobs);
         let route = if is_first { MODEL_ROUTE } else { CHAIN_ROUTE };
         let (mut request, outcome) = request(route, id.to_string().into());
+        request.id = RequestId(id as u64);
         if kind == Kind::Jobs {
             request.origin = Origin::JOB;
         }

@@ -5,7 +5,7 @@
 //!
 //! 1. A free place is reserved for the upstream whose request has waited longest. As in one [queue](crate::queue), clients
 //!    go before jobs, and upstreams take turns if one of them has a flood or calls.
-//! 2. Places that no upstream waits for belong to nobody. Recent upstreams are told how many there are, and the others guess.
+//! 2. Any upstream may use the other free places. Recent upstreams get their number, and the others guess.
 //! 3. Requests that find no place return to their upstream.
 //!
 //! `policy/targets/rooms.rs` has the side of the upstream.
@@ -16,7 +16,7 @@ use std::time::Duration;
 use mosec_wire::{Demand, Room};
 use tokio::time::Instant;
 
-/// Maximum number of upstreams that are told about free places without waiting for one.
+/// Maximum number of upstreams that get reports of free places without waiting for one.
 const MAX_INFORMED: usize = 16;
 /// An upstream is informed until the node has received this number of batches from others.
 const MAX_SILENT_BATCHES: u64 = 64;
@@ -63,7 +63,7 @@ struct Upstream {
     last_batch: u64,
     /// [`Places::batches`] at its last message.
     heard_at: u64,
-    /// The room that it assumes. `None` if it has to be told in any case.
+    /// The room that it assumes. `None` if it needs a report in any case.
     told: Option<usize>,
     /// As in [`Room::needs_answer`].
     needs_answer: bool,
@@ -111,7 +111,9 @@ impl Places {
             (upstream.demand, upstream.demanded_at) = (demand, Some(now));
             upstream.release_surplus(batch_size);
         }
-        upstream.told.take_if(|_| demand.needs_answer);
+        // An upstream that waits beside its reservation has not counted it.
+        let has_missed_room = demand.requests > 0 && upstream.reserved > 0;
+        upstream.told.take_if(|_| demand.needs_answer || has_missed_room);
     }
 
     /// Forgets an upstream whose link has ended.

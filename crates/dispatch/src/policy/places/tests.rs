@@ -156,6 +156,15 @@ fn a_place_stays_reserved_for_a_large_batch_that_its_demand_has_overtaken() {
 }
 
 #[test]
+fn a_reservation_is_reported_again_if_its_upstream_still_waits() {
+    let mut node = Node::new(1);
+    for _ in 0..2 {
+        node.ask(0, 1);
+        assert_eq!(node.grants(1), [(0, 1)]);
+    }
+}
+
+#[test]
 fn an_older_demand_does_not_replace_a_newer_one() {
     let mut node = Node::new(1);
     let older = node.demand(0);

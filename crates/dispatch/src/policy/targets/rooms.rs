@@ -87,11 +87,13 @@ impl<T: Clone> Targets<T> {
         if !self.is_shared(id) {
             return;
         }
+        let has_doubts = self.demands.has_doubts;
         self.change(id, |Entry { known, .. }| {
             known.uncounted.retain(|&(number, _)| number > room.last_batch);
             let sent: usize = known.uncounted.iter().map(|&(_, requests)| requests).sum();
             known.free = match room.requests {
                 Some(requests) => Free::Requests((requests as usize).saturating_sub(sent)),
+                None if has_doubts => Free::Doubted,
                 None => Free::Unknown,
             };
         });
