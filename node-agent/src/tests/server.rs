@@ -223,15 +223,15 @@ async fn the_upstream_of_the_last_batch_is_told_that_a_worker_is_idle() {
         worker.respond_to_next(&[(0, ErrorCode::Ok, "A")]);
     }
     let mut links = [Upstream::Gateway; 2].map(|upstream| TestLink::new(&node, upstream));
-    let mut batches = Vec::new();
     for link in &mut links {
         link.next_window().await;
         link.send(key(1, 0), 0, &["a"]);
-        batches.push(wait_for_batch(&worker).await);
+        // The paused clock advances when the agent has handled the frame.
+        tokio::time::sleep(Duration::from_millis(1)).await;
     }
     let [first, last] = &mut links;
-    for (link, batch) in [(&mut *first, &batches[0]), (&mut *last, &batches[1])] {
-        worker.respond(batch, &[(0, ErrorCode::Ok, "A")]);
+    for link in [&mut *first, &mut *last] {
+        worker.respond_to_next(&[(0, ErrorCode::Ok, "A")]);
         assert_eq!(link.response(1).await.0, ErrorCode::Ok);
     }
     assert_eq!(last.next_frame().await, Some(Frame::Idle { stage: key(1, 0) }));

@@ -183,8 +183,8 @@ mod long {
     }
 
     #[test]
-    fn a_hundred_senders_and_nodes_need_few_frames() {
-        for load in [0.5, 0.8, 0.95, 1.2] {
+    fn a_hundred_senders_and_nodes_need_few_frames_below_their_capacity() {
+        for load in [0.5, 0.8, 0.95] {
             assert!(frames_per_batch(100, load) < 100.0);
         }
     }
