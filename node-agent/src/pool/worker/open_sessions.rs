@@ -8,6 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use httparse::{EMPTY_HEADER, Header, Request, Response};
 use mosec_dispatch::Tunnel;
 use mosec_types::spec::{EngineSpec, Sessions};
 use parking_lot::Mutex;
@@ -17,6 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 const MCP_HEADER: &str = "mcp-session-id";
 /// The bytes of each request and response that are examined. Common servers allow no larger heads.
 const MAX_START_BYTES: usize = 16 << 10;
+const MAX_HEADERS: usize = 128;
 /// Limits the memory for IDs to about 1 MiB. With so many sessions, some have been abandoned without a `DELETE`.
 const MAX_IDS: usize = 4096;
 const MAX_ID_BYTES: usize = 256;
@@ -25,7 +27,7 @@ const MAX_ID_BYTES: usize = 256;
 pub(crate) struct OpenSessions {
     kind: Sessions,
     /// The sessions of MCP that have not ended. `None` once there may be a session whose end cannot be seen.
-    ids: Option<HashSet<String>>,
+    ids: Option<HashSet<Vec<u8>>>,
 }
 
 impl OpenSessions {
@@ -48,23 +50,23 @@ impl OpenSessions {
             return;
         }
         let is_cut = response.len() >= MAX_START_BYTES;
-        let (request, response) = (
-            String::from_utf8_lossy(request),
-            String::from_utf8_lossy(response),
-        );
-        let is_understood = match (Head::parse(&response).filter(Head::is_final_response), &self.kind) {
+        let mut headers = [EMPTY_HEADER; MAX_HEADERS];
+        let mut head = Response::new(&mut headers);
+        let is_final = head.parse(response).is_ok_and(|it| it.is_complete()) && head.code >= Some(200);
+        let has = |name: &str| header(head.headers, name).is_some();
+        let is_understood = match &self.kind {
+            _ if !is_final => false,
             // The gateway gives each client a cookie.
-            (None, _) | (_, Sessions::Cookie) => false,
-            (Some(head), Sessions::Header(name)) if name.eq_ignore_ascii_case(MCP_HEADER) => {
-                let request = Head::parse(&request);
-                let follow = |ids| follow_mcp(ids, request, head);
-                self.ids.as_mut().is_some_and(follow)
-            }
-            (Some(head), Sessions::Header(name)) => head.header(name).is_none(),
-            (Some(head), Sessions::Field(name)) => {
+            Sessions::Cookie => false,
+            Sessions::Header(name) if name.eq_ignore_ascii_case(MCP_HEADER) => self
+                .ids
+                .as_mut()
+                .is_some_and(|ids| follow_mcp(ids, request, &head)),
+            Sessions::Header(name) => !has(name),
+            Sessions::Field(name) => {
                 // Chunks could divide the name.
-                let is_whole = !is_cut && head.header("transfer-encoding").is_none();
-                is_whole && head.header("location").is_none() && !response.contains(name.as_str())
+                let is_whole = !is_cut && !has("transfer-encoding");
+                is_whole && !has("location") && !String::from_utf8_lossy(response).contains(name.as_str())
             }
         };
         if !is_understood {
@@ -74,15 +76,17 @@ impl OpenSessions {
 }
 
 /// Adds or removes the session of an exchange. Returns false if it does not fit into `ids`.
-fn follow_mcp(ids: &mut HashSet<String>, request: Option<Head<'_>>, response: Head<'_>) -> bool {
-    let sent = request.and_then(|it| it.header(MCP_HEADER));
-    let is_deletion =
-        request.is_some_and(|it| it.0.starts_with("DELETE ")) && response.status().starts_with('2');
+fn follow_mcp(ids: &mut HashSet<Vec<u8>>, request: &[u8], response: &Response<'_, '_>) -> bool {
+    let mut headers = [EMPTY_HEADER; MAX_HEADERS];
+    let mut head = Request::new(&mut headers);
+    let is_complete = head.parse(request).is_ok_and(|it| it.is_complete());
+    let sent = header(head.headers, MCP_HEADER).filter(|_| is_complete);
+    let is_deletion = head.method == Some("DELETE") && matches!(response.code, Some(200..300));
     if let Some(id) = sent.filter(|_| is_deletion) {
         ids.remove(id);
     }
     // Servers repeat the ID, also in streams that end after the deletion.
-    match response.header(MCP_HEADER).filter(|&id| Some(id) != sent) {
+    match header(response.headers, MCP_HEADER).filter(|&id| Some(id) != sent) {
         Some(id) if id.len() > MAX_ID_BYTES || ids.len() >= MAX_IDS => false,
         Some(id) => {
             ids.insert(id.to_owned());
@@ -92,28 +96,9 @@ fn follow_mcp(ids: &mut HashSet<String>, request: Option<Head<'_>>, response: He
     }
 }
 
-/// The first line and the headers of an HTTP message.
-#[derive(Clone, Copy)]
-struct Head<'a>(&'a str);
-
-impl<'a> Head<'a> {
-    fn parse(message: &'a str) -> Option<Self> {
-        Some(Self(message.split_once("\r\n\r\n")?.0))
-    }
-
-    fn status(self) -> &'a str {
-        self.0.split_ascii_whitespace().nth(1).unwrap_or_default()
-    }
-
-    fn is_final_response(&self) -> bool {
-        self.status().starts_with(['2', '3', '4', '5'])
-    }
-
-    fn header(self, name: &str) -> Option<&'a str> {
-        let mut headers = self.0.lines().skip(1).filter_map(|line| line.split_once(':'));
-        let (_, value) = headers.find(|(found, _)| found.eq_ignore_ascii_case(name))?;
-        Some(value.trim())
-    }
+fn header<'a>(headers: &[Header<'a>], name: &str) -> Option<&'a [u8]> {
+    let found = headers.iter().find(|it| it.name.eq_ignore_ascii_case(name));
+    found.map(|it| it.value)
 }
 
 /// Returns a tunnel that records its request and its response in `sessions` when it is dropped.
