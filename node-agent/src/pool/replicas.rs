@@ -22,9 +22,6 @@ impl Pool {
 
     /// Adds a worker that is ready.
     pub(crate) fn add_worker(self: &Arc<Self>, worker: Arc<Worker>) {
-        if !worker.has_connections() && self.spec.job_stages().contains(&self.stage.stage) {
-            worker.expect_long_batch();
-        }
         {
             let mut state = self.state.lock();
             // Workers should report only once that they are ready, but their messages are not trusted.

@@ -167,7 +167,7 @@ impl TestNode {
             .unwrap()
     }
 
-    /// Adds a ready worker to `pool`.
+    /// Adds a ready worker to `pool`. It prefetches one batch, as if it had run quick ones.
     pub(crate) fn add_worker(&self, pool: &Arc<Pool>) -> TestWorker {
         self.add_worker_with_socket(pool, |socket| socket)
     }
@@ -179,6 +179,7 @@ impl TestNode {
         replace_socket: impl FnOnce(OwnedFd) -> OwnedFd,
     ) -> TestWorker {
         let worker = self.create_worker(pool, replace_socket);
+        worker.worker.set_depth(2);
         pool.add_worker(worker.worker.clone());
         worker
     }

@@ -47,9 +47,9 @@ pub const INVITATION: Window = Window { limit: 2, ..STARTING };
 
 /// Returns how many batches a replica may have in its ring: the running one and those that are prefetched.
 ///
-/// `batch_time`: duration of a batch at this replica, `None` before the first one.
+/// `batch_time`: duration of a batch at this replica, `None` before the first one, which may take an hour.
 pub fn depth(batch_time: Option<Duration>) -> u32 {
-    batch_time.map_or(2, |time| depth_behind_link(time.as_secs_f64(), 0.0))
+    batch_time.map_or(1, |time| depth_behind_link(time.as_secs_f64(), 0.0))
 }
 
 /// Returns the number of batches that keeps a replica busy. Both times are in seconds.
@@ -221,7 +221,7 @@ mod tests {
                 "{micros} us"
             );
         }
-        assert_eq!(depth(None), 2);
+        assert_eq!(depth(None), 1);
     }
 
     #[test]

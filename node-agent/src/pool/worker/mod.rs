@@ -178,6 +178,11 @@ impl Worker {
         self.depth.load(Ordering::Relaxed)
     }
 
+    #[cfg(test)]
+    pub(crate) fn set_depth(&self, depth: u32) {
+        self.depth.store(depth, Ordering::Relaxed);
+    }
+
     /// Returns the number of batches that can run at the same time.
     pub(crate) fn parallel_batches(&self) -> u32 {
         self.engine.get().map_or(1, |engine| engine.max_concurrency)

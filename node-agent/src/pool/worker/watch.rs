@@ -63,11 +63,6 @@ impl Worker {
         true
     }
 
-    /// Prefetches nothing behind the next batch, which may be a job of an hour.
-    pub(crate) fn expect_long_batch(&self) {
-        self.depth.fetch_min(1, Ordering::Relaxed);
-    }
-
     /// Returns whether the running batch takes so much longer than usual that no request should wait for the worker.
     /// `patience`: a time for which they wait in any case, because the worker may load a model.
     pub(crate) fn is_stuck(&self, now_micros: u64, patience: Duration) -> bool {

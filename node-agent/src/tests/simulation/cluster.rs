@@ -130,11 +130,15 @@ impl Cluster {
     fn add_node(&mut self, topology: &Topology, replicas: usize) -> TestNode {
         let node = new_node();
         let pool = node.pool_of(topology, key(1, 1));
-        self.replicas.extend((0..replicas).map(|_| Replica {
-            worker: node.add_worker(&pool),
-            running: None,
-            time: 0,
-        }));
+        for _ in 0..replicas {
+            let worker = node.create_worker(&pool, |socket| socket);
+            pool.add_worker(worker.worker.clone());
+            self.replicas.push(Replica {
+                worker,
+                running: None,
+                time: 0,
+            });
+        }
         tokio::spawn(node.agent.clone().report_windows());
         if self.shape.has_older_gateway {
             self.older_gateway
@@ -230,7 +234,22 @@ impl Cluster {
         }
         report.frames = self.traffic.sent.load(Ordering::Relaxed) - first_frames;
         report.batch_frames = self.traffic.batches.load(Ordering::Relaxed);
+        self.stop().await;
         report
+    }
+
+    /// Removes the pools as an agent does, and checks that nothing keeps them and their shared memory.
+    async fn stop(self) {
+        let mut pools = Vec::new();
+        for node in &self.all_nodes {
+            for pool in node.agent.pools() {
+                node.agent.remove_pool(pool.stage);
+                pools.push(Arc::downgrade(&pool));
+            }
+        }
+        drop(self);
+        sleep(10 * DELAY).await;
+        assert!(pools.iter().all(|pool| pool.strong_count() == 0));
     }
 
     fn submit(&self, id: usize, sender: usize) -> oneshot::Receiver<Outcome> {
