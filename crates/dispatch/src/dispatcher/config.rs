@@ -34,6 +34,8 @@ pub struct StageConfig {
     pub has_large_payloads: bool,
     /// Whether the stage has workers with `affinity`.
     pub has_homes: bool,
+    /// Whether jobs pass or call the stage.
+    pub has_jobs: bool,
 }
 
 impl StageConfig {
@@ -55,6 +57,7 @@ impl StageConfig {
             },
             has_large_payloads: spec.has_large_payloads(),
             has_homes: stage.affinity.is_some(),
+            has_jobs: spec.job_stages().contains(&key.stage),
             longest: spec.longest_request(),
             is_autoscaled: spec.stages.iter().any(|it| it.max_replicas.is_some()),
             paces_earlier_stages: gets_all_earlier_results(spec, key.stage),

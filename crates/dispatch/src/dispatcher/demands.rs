@@ -39,9 +39,11 @@ impl Dispatcher {
             _ => state.queue.len(),
         };
         let batch_time = view.batch_time.unwrap_or(self.config.longest);
+        let need = state.queue.need(batch_time, now);
         let need = Need {
             requests,
-            ..state.queue.need(batch_time, now)
+            overtakes_jobs: self.config.has_jobs && !need.has_only_jobs,
+            ..need
         };
         let send = |target: &Arc<dyn Target>, demand| {
             actions.demands.push((target.clone(), self.config.key, demand))

@@ -32,6 +32,7 @@ fn shape(senders: &[(Kind, &[usize])], nodes: &[usize], batch_size: usize) -> Sh
 
 fn usual_shapes() -> Vec<(&'static str, Shape)> {
     vec![
+        ("a single gateway", shape(&[(Clients, &[1])], &[2, 2], 1)),
         ("even gateways", shape(&[(Clients, &[1, 1, 1])], &[6, 6], 1)),
         (
             "one gateway of three",
@@ -183,8 +184,8 @@ mod long {
     }
 
     #[test]
-    fn a_hundred_senders_and_nodes_need_few_frames_below_their_capacity() {
-        for load in [0.5, 0.8, 0.95] {
+    fn a_hundred_senders_and_nodes_need_few_frames() {
+        for load in [0.5, 0.8, 0.95, 1.05, 1.2, 2.0] {
             assert!(frames_per_batch(100, load) < 100.0);
         }
     }

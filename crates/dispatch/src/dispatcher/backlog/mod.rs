@@ -144,6 +144,7 @@ impl Backlog {
             waited: waited.max(head_start),
             has_only_jobs,
             needs_turns: !has_only_jobs && (has_flood || self.waiting.has_turns() || self.was_overloaded()),
+            ..Need::default()
         }
     }
 

@@ -5,7 +5,8 @@
 //!
 //! 1. A free place is reserved for the upstream whose request has waited longest. As in one [queue](crate::queue), clients
 //!    go before jobs, and upstreams take turns if one of them has a flood or calls.
-//! 2. Any upstream may use the other free places. Recent upstreams get their number, and the others guess.
+//! 2. Any upstream may use the other free places. Recent upstreams get their number, and the others guess. One that was told
+//!    that there is none always learns when that ends.
 //! 3. Requests that find no place return to their upstream.
 //!
 //! `policy/targets/rooms.rs` has the side of the upstream.
@@ -138,8 +139,7 @@ impl Places {
 
     /// Returns whether requests are on their way, or will be as soon as there is room.
     pub fn expects_requests(&self) -> bool {
-        let is_expected = |it: &Upstream| it.reserved > 0 || it.demand.requests > 0;
-        self.upstreams.iter().any(is_expected)
+        self.upstreams.iter().any(Upstream::is_expected)
     }
 
     /// Returns whether an upstream waits that has only jobs.
@@ -170,8 +170,9 @@ impl Places {
                     .get_or_insert(now + reservation_time(link_time));
             }
             let is_recent = position <= MAX_INFORMED && batches - upstream.heard_at < MAX_SILENT_BATCHES;
-            let is_kept = is_recent || upstream.demand.requests > 0 || upstream.reserved > 0;
             let news = upstream.next_room(unreserved, batch_size);
+            let awaits_room = upstream.told == Some(0) && news.is_none();
+            let is_kept = is_recent || awaits_room || upstream.is_expected();
             if news.is_some() || !is_kept {
                 let room = Room {
                     requests: news.filter(|_| is_kept).map(to_u32),
@@ -238,6 +239,10 @@ impl Places {
 }
 
 impl Upstream {
+    fn is_expected(&self) -> bool {
+        self.reserved > 0 || self.demand.requests > 0
+    }
+
     fn waited(&self, now: Instant) -> Duration {
         let since_demand = self.demanded_at.map_or(Duration::ZERO, |at| now - at);
         self.demand.waited.saturating_add(since_demand)

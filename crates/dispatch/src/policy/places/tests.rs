@@ -191,6 +191,19 @@ fn a_node_with_a_thousand_upstreams_tells_few_of_them_about_a_place() {
 }
 
 #[test]
+fn an_upstream_that_knows_of_no_room_hears_only_of_a_place_that_none_waits_for() {
+    let mut node = Node::new(1);
+    node.ask(0, 0);
+    assert_eq!(node.share(0, false)[&0].requests, Some(0));
+    for _ in 0..2 * MAX_SILENT_BATCHES {
+        node.ask(1, 1);
+        assert_eq!(Vec::from_iter(node.share(1, false).into_keys()), [1]);
+        node.send(1, 1, 1);
+    }
+    assert_eq!(node.share(1, false)[&0].requests, None);
+}
+
+#[test]
 fn no_room_is_left_while_an_upstream_waits_and_none_is_told_of_too_many_places() {
     for seed in 0..200 {
         let mut random = SmallRng::seed_from_u64(seed);

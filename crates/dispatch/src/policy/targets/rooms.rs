@@ -14,6 +14,9 @@ use super::{Entry, TargetId, Targets};
 /// A demand is refreshed at all nodes only if at most this number have it. Each of the others learns the age of the requests
 /// with its next batch.
 const MAX_REFRESHED: usize = 16;
+/// Number of targets at which each waiting batch competes with those of other upstreams. The other targets only report
+/// the places for which none waits, so that nothing has to be withdrawn from them.
+const MAX_ASKED_PER_BATCH: usize = 8;
 
 /// The free places of one target, as far as this upstream knows them.
 #[derive(Default)]
@@ -41,6 +44,8 @@ pub(crate) struct Need {
     pub(crate) waited: Duration,
     pub(crate) has_only_jobs: bool,
     pub(crate) needs_turns: bool,
+    /// Whether the requests compete at all targets, because a job could otherwise take the next place for an hour.
+    pub(crate) overtakes_jobs: bool,
 }
 
 /// The demands of this upstream at all targets.
@@ -50,7 +55,7 @@ pub(super) struct Demands {
     shared: BTreeSet<TargetId>,
     /// Those of them at which this upstream waits.
     asked: BTreeSet<TargetId>,
-    /// Those of them that have not responded yet.
+    /// The targets that have not reported their room yet, although a demand has asked for it.
     unanswered: BTreeSet<TargetId>,
     /// The targets that need the current demand.
     outdated: Vec<TargetId>,
@@ -146,15 +151,12 @@ impl<T: Clone> Targets<T> {
 
     /// Calls `send` with the demands that targets need now. `draw`: a random number for each further target.
     /// `tolerance`: the time by which nodes may overestimate the age of the requests.
-    ///
-    /// Each waiting batch asks one further target for each round trip. In a large cluster, a place is therefore free long
-    /// before all targets are asked.
     pub(crate) fn report_need(
         &mut self,
         need: Need,
         tolerance: Duration,
         now: Instant,
-        mut draw: impl FnMut() -> u32,
+        draw: impl FnMut() -> u32,
         mut send: impl FnMut(&T, Demand),
     ) {
         let demands = &mut self.demands;
@@ -182,21 +184,35 @@ impl<T: Clone> Targets<T> {
                 send(&entry.target, entry.demand(Need::default(), false));
             }
         }
-        let further = need
-            .requests
-            .div_ceil(self.batch_size)
-            .saturating_sub(demands.unanswered.len());
+        self.ask_further(need, draw, send);
+    }
+
+    /// Each waiting batch asks one further target for each round trip. In a large cluster, a place is therefore free long
+    /// before all targets are asked.
+    fn ask_further(&mut self, need: Need, mut draw: impl FnMut() -> u32, mut send: impl FnMut(&T, Demand)) {
+        let demands = &mut self.demands;
+        let batches = need.requests.div_ceil(self.batch_size);
+        let further = batches.saturating_sub(demands.unanswered.len());
         if further == 0 || demands.asked.len() == demands.shared.len() {
             return;
         }
+        let competes = need.overtakes_jobs || demands.asked.len() < batches * MAX_ASKED_PER_BATCH;
+        let is_worth_asking = |id: &TargetId| {
+            let entry = &self.entries[id];
+            entry.lacks_room() && (competes || !entry.is_room_known()) && !demands.unanswered.contains(id)
+        };
         let unasked = demands.shared.difference(&demands.asked).copied();
-        let mut unasked = Vec::from_iter(unasked.filter(|id| self.entries[id].lacks_room()));
+        let mut unasked = Vec::from_iter(unasked.filter(is_worth_asking));
         for _ in 0..further.min(unasked.len()) {
             let id = unasked.swap_remove(draw() as usize % unasked.len());
-            demands.asked.insert(id);
             demands.unanswered.insert(id);
             let entry = &self.entries[&id];
-            send(&entry.target, entry.demand(need, true));
+            if competes {
+                demands.asked.insert(id);
+                send(&entry.target, entry.demand(need, true));
+            } else {
+                send(&entry.target, entry.demand(Need::default(), true));
+            }
         }
     }
 

@@ -1,8 +1,10 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use mosec_wire::{Demand, Room};
 use proptest::prelude::*;
 
+use super::rooms::Need;
 use super::*;
 use crate::dispatcher::tests::window;
 
@@ -31,6 +33,43 @@ fn targets<const N: usize>(loads: [(TargetId, u32, u32, usize); N]) -> Targets<(
         (0..in_flight).for_each(|_| targets.start_batch(id, 1));
     }
     targets
+}
+
+#[test]
+fn a_waiting_batch_competes_at_few_targets_unless_it_overtakes_jobs() {
+    for (overtakes_jobs, expected) in [(false, 8), (true, 40)] {
+        let mut targets = Targets::default();
+        let shared = Window {
+            is_shared: true,
+            ..window(1, 1)
+        };
+        for id in (0..40).map(TargetId) {
+            targets.set(id, id, false, shared);
+        }
+        targets.record_miss(A);
+        let need = Need {
+            requests: 1,
+            overtakes_jobs,
+            ..Need::default()
+        };
+        let no_room = Room {
+            requests: Some(0),
+            ..Room::default()
+        };
+        let mut demands = HashMap::new();
+        for _ in 0..100 {
+            let mut asked = Vec::new();
+            let send = |&id: &TargetId, demand: Demand| asked.push((id, demand.requests));
+            targets.report_need(need, Duration::from_secs(60), Instant::now(), || 7, send);
+            for (id, requests) in asked {
+                assert_eq!(demands.insert(id, requests), None);
+                targets.set_room(id, no_room);
+            }
+        }
+        assert_eq!(demands.values().sum::<u32>(), expected);
+        // Each node has to report its next free place.
+        assert!(targets.entries.values().all(Entry::is_room_known));
+    }
 }
 
 #[test]
