@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use mosec_types::StageSpec;
 use mosec_types::topology::Phase;
 
 use super::share;
@@ -121,6 +122,43 @@ impl Update<'_> {
                 predecessor: serving.deployment.replicas.clone(),
             })
         })
+    }
+
+    /// Returns replicas of a canary to the serving revision, if a lower weight has left that one with too few.
+    pub(super) fn shrink_canary(&self) -> Option<Command> {
+        let is_canary = self.deployment().phase == Phase::Canary && !self.rollout.promoted;
+        let serving = self
+            .serving
+            .filter(|it| is_canary && it.deployment.activity.is_active())?;
+        let (deployment, old_goal) = (self.deployment(), serving.goal());
+        let for_weight = |replicas: u32| replicas * deployment.weight / 100;
+        let current = serving.deployment.replica_counts();
+        let lacks_replicas = |(&count, &goal): (&u32, &u32)| count < goal - for_weight(goal);
+        if !current.iter().zip(&old_goal).any(lacks_replicas) {
+            return None;
+        }
+        let needed = |(&count, goal): (&u32, u32)| for_weight(goal).max(1).min(count);
+        let replicas = Vec::from_iter(deployment.replicas.iter().zip(self.rollout.goal()).map(needed));
+        let freed = |stage: usize| deployment.replicas[stage] - replicas[stage];
+        let most_freed = (0..replicas.len()).map(freed).max().filter(|&count| count > 0)?;
+        let restored = |(at, stage): (usize, &StageSpec)| {
+            let added = self.stage_index(&stage.name).map_or(most_freed, freed);
+            (current[at] + added).min(old_goal[at]).max(current[at])
+        };
+        let predecessor = serving
+            .deployment
+            .spec
+            .stages
+            .iter()
+            .enumerate()
+            .map(restored)
+            .collect();
+        Some(self.advance(Step {
+            phase: Phase::Canary,
+            weight: deployment.weight,
+            replicas,
+            predecessor,
+        }))
     }
 
     /// Returns whether the rollout is in place, and the serving revision still has resources that it needs.

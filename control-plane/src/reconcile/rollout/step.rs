@@ -120,7 +120,8 @@ impl Update<'_> {
             (Activity::Starting, _) => find_room(),
             (Activity::Stopping | Activity::Stopped | Activity::Failed, _) => None,
         };
-        step.or_else(|| self.follow_replicas())
+        step.or_else(|| self.shrink_canary())
+            .or_else(|| self.follow_replicas())
     }
 
     /// Corrects the weight between two steps, after a replica of either revision has become ready or was lost.
@@ -398,7 +399,7 @@ impl Update<'_> {
         }
     }
 
-    fn stage_index(&self, name: &str) -> Option<usize> {
+    pub(super) fn stage_index(&self, name: &str) -> Option<usize> {
         self.spec().stages.iter().position(|stage| stage.name == name)
     }
 

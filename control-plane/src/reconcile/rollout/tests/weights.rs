@@ -79,3 +79,27 @@ fn a_canary_on_full_gpus_keeps_its_weight_and_gets_the_replicas_for_it() {
         assert_eq!(cluster.summary(), expected);
     }
 }
+
+#[test]
+fn the_gpus_follow_the_weight_of_a_canary_in_both_directions() {
+    let (mut cluster, spec) = on_four_gpus();
+    let mut spec = with_canary(spec);
+    spec.rollout.canary.as_mut().unwrap().replicas = 0;
+    cluster.deploy(&spec);
+    cluster.settle();
+    for (weight, expected) in [
+        (75, "2 serving 25% 1 | 5 canary 75% 3"),
+        (50, "2 serving 50% 2 | 5 canary 50% 2"),
+        (100, "2 serving 0% 1 | 5 canary 100% 3"),
+        (0, "2 serving 100% 3 | 5 canary 0% 1"),
+    ] {
+        cluster.apply(Command::SetTraffic {
+            pipeline: spec.name.clone(),
+            revision: None,
+            weight,
+            origin: Default::default(),
+        });
+        cluster.settle();
+        assert_eq!(cluster.summary(), expected);
+    }
+}
