@@ -35,6 +35,8 @@ pub(super) struct IncomingBatches {
     state: Mutex<State>,
     /// Size of the large responses that the link has not sent yet.
     unsent_bytes: AtomicUsize,
+    /// When each of them was ready. No other lock is taken while this one is held.
+    unsent_since: Mutex<Vec<Instant>>,
     /// Notified when `unsent_bytes` is within its limit again.
     has_sent: Notify,
 }
@@ -46,6 +48,7 @@ impl Default for IncomingBatches {
             link: LINKS.fetch_add(1, Ordering::Relaxed),
             state: Mutex::default(),
             unsent_bytes: AtomicUsize::new(0),
+            unsent_since: Mutex::default(),
             has_sent: Notify::new(),
         }
     }
@@ -71,6 +74,7 @@ pub(super) struct IncomingBatch {
     pub(super) wanted: Vec<AtomicBool>,
     /// Number of requests without a response.
     pub(super) unanswered: AtomicUsize,
+    has_large_response: AtomicBool,
     is_credit_returned: AtomicBool,
     pub(super) batches: Arc<IncomingBatches>,
 }
@@ -95,6 +99,7 @@ impl IncomingBatches {
             sender,
             wanted: (0..items).map(|_| AtomicBool::new(true)).collect(),
             unanswered: AtomicUsize::new(items),
+            has_large_response: AtomicBool::new(false),
             is_credit_returned: AtomicBool::new(false),
             batches: self.clone(),
         });
@@ -182,6 +187,22 @@ impl IncomingBatch {
             .filter_map(|item| self.wanted.get(item as usize));
         wanted.for_each(|is_wanted| is_wanted.store(false, Ordering::Relaxed));
     }
+
+    /// Returns whether the credit needs its own frame. Otherwise, the last response returns it.
+    ///
+    /// The replica must not wait for the transfer of a large response, unless the link is slower than the replicas. It is if
+    /// it still has a response from before this batch.
+    fn needs_credit_frame(&self) -> bool {
+        let keeps_up = || {
+            self.batches
+                .unsent_since
+                .lock()
+                .iter()
+                .all(|&at| at > self.received)
+        };
+        self.unanswered.load(Ordering::Relaxed) > 0
+            || (self.has_large_response.load(Ordering::Relaxed) && keeps_up())
+    }
 }
 
 impl Drop for IncomingBatch {
@@ -230,9 +251,7 @@ impl BatchOwner for RemoteOwner {
     fn return_credit(&self) {
         let batch = &self.batch;
         let was_returned = batch.is_credit_returned.swap(true, Ordering::Relaxed);
-        // The last response of a batch also returns its credit.
-        let is_due = !was_returned && batch.unanswered.load(Ordering::Relaxed) > 0;
-        if is_due && !batch.batches.hold_credit(batch.number) {
+        if !was_returned && batch.needs_credit_frame() && !batch.batches.hold_credit(batch.number) {
             let _ = batch.sender.send(Frame::Credit { batch: batch.number });
         }
     }
@@ -252,12 +271,13 @@ pub(super) struct UnsentPayload {
 
 impl UnsentPayload {
     /// If a payload is large, counts it until the link has sent it.
-    pub(super) fn count(payload: Bytes, batches: &Arc<IncomingBatches>) -> Bytes {
+    pub(super) fn count(payload: Bytes, batch: &IncomingBatch) -> Bytes {
         if payload.len() <= MAX_INLINE_BYTES {
             return payload;
         }
+        batch.has_large_response.store(true, Ordering::Relaxed);
         Bytes::from_owner(Self {
-            _count: UnsentBytes::new(payload.len(), batches),
+            _count: UnsentBytes::new(payload.len(), &batch.batches),
             payload,
         })
     }
@@ -272,20 +292,31 @@ impl AsRef<[u8]> for UnsentPayload {
 /// Counts toward [`MAX_UNSENT_RESPONSE_BYTES`] until it is dropped.
 pub(super) struct UnsentBytes {
     bytes: usize,
+    since: Instant,
     batches: Arc<IncomingBatches>,
 }
 
 impl UnsentBytes {
     pub(super) fn new(bytes: usize, batches: &Arc<IncomingBatches>) -> Self {
         batches.unsent_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let batches = batches.clone();
-        Self { bytes, batches }
+        let (batches, since) = (batches.clone(), Instant::now());
+        batches.unsent_since.lock().push(since);
+        Self {
+            bytes,
+            since,
+            batches,
+        }
     }
 }
 
 impl Drop for UnsentBytes {
     /// Must neither use nor drop a [`FrameSender`], because the connection may be locked.
     fn drop(&mut self) {
+        let mut unsent_since = self.batches.unsent_since.lock();
+        if let Some(index) = unsent_since.iter().position(|&at| at == self.since) {
+            unsent_since.swap_remove(index);
+        }
+        drop(unsent_since);
         let bytes = self.bytes;
         let before = self.batches.unsent_bytes.fetch_sub(bytes, Ordering::Relaxed);
         if before > MAX_UNSENT_RESPONSE_BYTES && before - bytes <= MAX_UNSENT_RESPONSE_BYTES {

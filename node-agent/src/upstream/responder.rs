@@ -169,7 +169,7 @@ impl ResponseSink for LinkResponder {
         }
         // The upstream needs a response even to a cancelled request, but not its result.
         let payload = if self.is_wanted() {
-            UnsentPayload::count(outcome.payload.to_bytes(), &self.batch.batches)
+            UnsentPayload::count(outcome.payload.to_bytes(), &self.batch)
         } else {
             Bytes::new()
         };
@@ -247,7 +247,7 @@ impl ResponseSink for LinkResponder {
 mod tests {
     use mosec_types::{Revision, StageIndex, StageKey};
     use mosec_wire::link::frame::DEFAULT_MAX_BODY_BYTES;
-    use mosec_wire::link::transport::{Connection, in_memory};
+    use mosec_wire::link::transport::{Connection, MAX_INLINE_BYTES, in_memory};
 
     use super::*;
     use crate::tests::within;
@@ -425,6 +425,33 @@ mod tests {
         });
         let next = within("frame", ends.0.receiver.next()).await;
         assert_eq!(next.unwrap(), Some(Frame::Credit { batch: 2 }));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_credit_overtakes_a_large_response_unless_the_link_is_behind() {
+        let large = MAX_INLINE_BYTES + 1;
+        for (bytes, is_behind, expected) in [(1, false, false), (large, false, true), (large, true, false)] {
+            let mut ends = in_memory("gateway/a".parse().unwrap(), "agent/b".parse().unwrap());
+            let batches = Arc::<IncomingBatches>::default();
+            let earlier = UnsentBytes::new(large, &batches);
+            let batch = batches.add(1, STAGE, 1, ends.1.sender.clone());
+            let _earlier = is_behind.then_some(earlier);
+            tokio::time::advance(Duration::from_millis(1)).await;
+            respond(LinkResponder::new(batch.clone(), 0, false), zeros(bytes));
+            drop(RemoteOwner {
+                link_time: Default::default(),
+                batch,
+                is_movable: false,
+            });
+            ends.1.sender.send(Frame::Ping).unwrap();
+            let mut has_credit = false;
+            while let Some(frame) = within("frame", ends.0.receiver.next()).await.unwrap()
+                && frame != Frame::Ping
+            {
+                has_credit |= frame == Frame::Credit { batch: 1 };
+            }
+            assert_eq!(has_credit, expected, "{bytes} bytes, behind: {is_behind}");
+        }
     }
 
     #[tokio::test]
