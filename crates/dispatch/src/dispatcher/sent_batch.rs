@@ -167,6 +167,8 @@ impl Dispatcher {
                 }
                 if !keeps_waiting {
                     request.arrived = now;
+                } else if request.traced && cause == FailureCause::NoPlace {
+                    resume_wait(&mut request);
                 }
                 if request.session().is_some() || (state.is_draining() && can_migrate(&request, now)) {
                     actions.migrated.push(request);
@@ -204,5 +206,44 @@ impl Dispatcher {
                 FailureCause::Worker | FailureCause::Link => self.metrics.retries.inc_by(retries),
             }
         });
+    }
+}
+
+/// Gives a request the age that it had before [`Dispatcher::record_waits`] turned this time into spans.
+fn resume_wait(request: &mut Request) {
+    for kind in [SpanKind::Batch, SpanKind::Queue] {
+        if let Some(span) = request.spans.pop_if(|span| span.kind == kind) {
+            request.arrived -= Duration::from_micros(span.micros.into());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dispatcher::tests::Bench;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_without_a_place_keeps_its_position_and_its_wait() {
+        let step = Duration::from_millis(100);
+        let mut bench = Bench::new(1, 8).with_window(1, 1);
+        let _running = bench.submit();
+        let mut outcomes = Vec::new();
+        for _ in 0..2 {
+            let (mut request, outcome) = bench.request();
+            request.traced = true;
+            bench.dispatcher.submit(request);
+            outcomes.push(outcome);
+            tokio::time::sleep(step).await;
+        }
+        drop(bench.target.take());
+        let batch = bench.target.take().pop().unwrap();
+        batch.owner.return_requests(batch.requests, FailureCause::NoPlace);
+        drop(batch.owner);
+        tokio::time::sleep(step).await;
+        let request = &bench.target.take()[0].requests[0];
+        let micros = Vec::from_iter(request.spans.iter().map(|span| u128::from(span.micros)));
+        let expected = (2 * step + REJECTION_PAUSE).as_micros();
+        assert_eq!((request.id.0, micros), (2, vec![expected]));
     }
 }

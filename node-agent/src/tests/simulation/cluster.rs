@@ -257,7 +257,7 @@ impl Cluster {
         let is_first = matches!(kind, Kind::Clients | Kind::Jobs);
         let route = if is_first { MODEL_ROUTE } else { CHAIN_ROUTE };
         let (mut request, outcome) = request(route, id.to_string().into());
-        request.id = RequestId(id as u64);
+        (request.id, request.traced) = (RequestId(id as u64), true);
         if kind == Kind::Jobs {
             request.origin = Origin::JOB;
         }

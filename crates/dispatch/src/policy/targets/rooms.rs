@@ -273,7 +273,7 @@ impl<T> Entry<T> {
 }
 
 /// Numbers do not start again with a new dispatcher, because nodes remember them for as long as the link lasts.
-fn next_number() -> u64 {
+pub(crate) fn next_number() -> u64 {
     static LAST: AtomicU64 = AtomicU64::new(0);
     LAST.fetch_add(1, Ordering::Relaxed) + 1
 }
