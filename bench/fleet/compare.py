@@ -71,7 +71,7 @@ def measure_group(cases: list[Case], clusters: dict[Path, Cluster], options: arg
 
 
 def measure_ray(form: str, options: argparse.Namespace) -> Row:
-    """Ray Serve runs alone, because it uses CPU time while idle."""
+    """No other server runs beside Ray Serve, because it uses CPU time while idle."""
     with start_ray(options.ray, form, SHAPES["chain"]) as addresses:
         return measure_rounds(f"chain, Ray Serve, {form}", "chain", addresses, options)
 

@@ -127,7 +127,7 @@ impl Agent {
         }
     }
 
-    /// Tells the pools about the queues of this process, because there may be no leader that does.
+    /// Reports the queues of this process to the pools, because there may be no leader that does.
     fn pass_on_pressure(&self) {
         if !self.pools().iter().any(|pool| pool.has_probation()) {
             return;

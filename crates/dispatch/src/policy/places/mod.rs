@@ -5,8 +5,8 @@
 //!
 //! 1. A free place is reserved for the upstream whose request has waited longest. As in one [queue](crate::queue), clients
 //!    go before jobs, and upstreams take turns if one of them has a flood or calls.
-//! 2. Any upstream may use the other free places. Recent upstreams get their number, and the others guess. One that was told
-//!    that there is none always learns when that ends.
+//! 2. Any upstream may use the other free places. Recent upstreams get their number, and the others assume one. After a
+//!    report of none, an upstream always gets another report when that ends.
 //! 3. Requests that find no place return to their upstream.
 //!
 //! `policy/targets/rooms.rs` has the side of the upstream.

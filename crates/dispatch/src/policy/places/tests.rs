@@ -54,7 +54,7 @@ impl Node {
         told
     }
 
-    /// Returns the upstreams that are told of room, with its size.
+    /// Returns the upstreams that get a report of room, with its size.
     fn grants(&mut self, free: usize) -> Vec<(usize, u32)> {
         let told = self.share(free, false).into_iter();
         told.filter_map(|(id, room)| Some((id, room.requests.filter(|&it| it > 0)?)))
