@@ -84,19 +84,30 @@ impl Update<'_> {
         let full_specs = full_stages.iter().filter_map(|&stage| self.spec().stage(stage));
         let full_names: Vec<_> = full_specs.map(|stage| &stage.name).collect();
         let counterparts = without_one(&|at| full_names.contains(&&serving.deployment.spec.stages[at].name));
-        if counterparts == current && self.can_replace_now() {
+        let has_counterparts = serving
+            .deployment
+            .stages()
+            .any(|(_, it)| full_names.contains(&&it.name));
+        if has_counterparts && counterparts == current && self.can_replace_now() {
             return Some(self.set_phase(Phase::Serving));
         }
         // Another stage gives up a replica only if those with the same names cannot help.
         let others = (0..current.len()).map(|stage| without_one(&|at| at == stage));
         let mut choices = std::iter::once(counterparts).chain(others);
         let helps = |reduced: &Vec<u32>| *reduced != current && self.fits_better_without(&current, reduced);
-        Some(step(deployment.replicas.clone(), choices.find(helps)?))
+        match choices.find(helps) {
+            Some(reduced) => Some(step(deployment.replicas.clone(), reduced)),
+            None => (!has_counterparts && self.can_replace_now()).then(|| self.set_phase(Phase::Serving)),
+        }
     }
 
     /// Gives further replicas to a canary that has begun with fewer than its setting, as far as its weight needs them.
-    /// The serving revision may give up those that its own weight does not need.
+    /// The serving revision may give up those that its own weight does not need. The canary already gets these requests,
+    /// so it does not wait for `min_healthy_time` again.
     pub(super) fn grow_canary(&self, serving: &Rollout) -> Option<Command> {
+        if !self.is_unpromoted_canary() {
+            return None;
+        }
         let (deployment, goal) = (self.deployment(), self.rollout.goal());
         let limit = match self.spec().rollout.canary.as_ref()?.replicas {
             0 => u32::MAX,
@@ -126,10 +137,9 @@ impl Update<'_> {
 
     /// Returns replicas of a canary to the serving revision, if a lower weight has left that one with too few.
     pub(super) fn shrink_canary(&self) -> Option<Command> {
-        let is_canary = self.deployment().phase == Phase::Canary && !self.rollout.promoted;
         let serving = self
             .serving
-            .filter(|it| is_canary && it.deployment.activity.is_active())?;
+            .filter(|it| self.is_unpromoted_canary() && it.deployment.activity.is_active())?;
         let (deployment, old_goal) = (self.deployment(), serving.goal());
         let for_weight = |replicas: u32| replicas * deployment.weight / 100;
         let current = serving.deployment.replica_counts();

@@ -159,11 +159,14 @@ impl Update<'_> {
         }
     }
 
+    pub(super) fn is_unpromoted_canary(&self) -> bool {
+        self.deployment().phase == Phase::Canary && !self.rollout.promoted
+    }
+
     /// A canary is left to its thresholds and to the user.
     fn fail_crash_loop(&self) -> Option<Command> {
-        let is_canary = self.deployment().phase == Phase::Canary && !self.rollout.promoted;
         let crashes = self.progress.relapses >= MAX_RELAPSES && self.view.restarts() >= MAX_RELAPSES;
-        (crashes && !is_canary).then(|| {
+        (crashes && !self.is_unpromoted_canary()).then(|| {
             let time = self.min_healthy_time();
             self.fail_unready(
                 format!("its workers ended {MAX_RELAPSES} times before `min_healthy_time` ({time:?})"),
@@ -255,7 +258,7 @@ impl Update<'_> {
             return Some(self.set_phase(Phase::Failed { reason }));
         }
         if healthy_for < self.min_healthy_time() {
-            return None;
+            return self.grow_canary(serving);
         }
         if !self.rollout.promoted {
             return self.canary_step(serving).or_else(|| self.grow_canary(serving));

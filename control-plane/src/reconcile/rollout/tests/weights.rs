@@ -85,7 +85,10 @@ fn the_gpus_follow_the_weight_of_a_canary_in_both_directions() {
     let (mut cluster, spec) = on_four_gpus();
     let mut spec = with_canary(spec);
     spec.rollout.canary.as_mut().unwrap().replicas = 0;
+    spec.rollout.min_healthy_time = Duration::from_secs(10);
     cluster.deploy(&spec);
+    cluster.settle();
+    cluster.now += spec.rollout.min_healthy_time;
     cluster.settle();
     for (weight, expected) in [
         (75, "2 serving 25% 1 | 5 canary 75% 3"),
@@ -99,6 +102,21 @@ fn the_gpus_follow_the_weight_of_a_canary_in_both_directions() {
             weight,
             origin: Default::default(),
         });
+        cluster.settle();
+        assert_eq!(cluster.summary(), expected);
+    }
+}
+
+#[test]
+fn a_renamed_stage_takes_over_the_gpus_one_by_one() {
+    let (mut cluster, _) = on_four_gpus();
+    let new = cluster.deploy(&pipeline("p", vec![gpu_stage("B", 4)]));
+    for (starting, expected) in [
+        (2, "2 serving 67% 2 | 5 rolling 33% 2"),
+        (3, "2 serving 34% 1 | 5 rolling 66% 3"),
+        (4, "5 serving 100% 4"),
+    ] {
+        cluster.unready = vec![(new, starting)];
         cluster.settle();
         assert_eq!(cluster.summary(), expected);
     }
