@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::Router;
 use super::route::Route;
+use super::weighted::RouteLoad;
 
 /// Time for which requests may stay in the queue of such a revision.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -27,14 +28,17 @@ impl Router {
         first.is_some_and(|it| it.has_open_window()) && !route.needed_stages.iter().skip(1).any(is_unready)
     }
 
-    /// Returns whether a request could be sent now. A route with several stages counts as free while it can serve,
-    /// because its first stage says little about its narrowest.
-    pub(super) fn has_room(&self, route: &Route) -> bool {
-        let has_credit = || {
-            let first = self.dispatchers.dispatcher(route.first_stage);
-            first.is_some_and(|it| it.free_credits() > 0)
+    pub(super) fn load_of(&self, route: &Route) -> RouteLoad {
+        let first = self.dispatchers.dispatcher(route.first_stage);
+        let Some(first) = first.filter(|_| self.can_serve(route)) else {
+            return RouteLoad::Unavailable;
         };
-        self.can_serve(route) && (route.needed_stages.len() > 1 || has_credit())
+        // With several stages, the first one says little about the narrowest.
+        if route.needed_stages.len() == 1 && first.free_credits() > 0 {
+            RouteLoad::Free
+        } else {
+            RouteLoad::Busy(first.unfinished())
+        }
     }
 
     /// Moves the requests that were queued before the loss of the replicas, until this future is dropped.

@@ -84,7 +84,7 @@ impl Router {
     }
 
     fn select_among(&self, routes: &PathRoutes, headers: &HeaderMap) -> Option<Arc<Route>> {
-        routes.select_next(headers, |it| self.can_serve(it), |it| self.has_room(it))
+        routes.select_next(headers, |it| self.can_serve(it), |it| self.load_of(it))
     }
 
     /// Returns the route that shares the requests with `route` during a rolling update.

@@ -19,6 +19,15 @@ pub(super) struct WeightedRoute {
     pub(super) header: Option<(HeaderName, HeaderValue)>,
 }
 
+/// Says how long a new request of a route would wait.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum RouteLoad {
+    Free,
+    /// Has the result of [`Dispatcher::unfinished`](mosec_dispatch::Dispatcher::unfinished).
+    Busy(usize),
+    Unavailable,
+}
+
 /// All routes of one path, or of one model at a path. There are several while one revision replaces another.
 #[derive(Clone, Default)]
 pub(crate) struct PathRoutes(Vec<WeightedRoute>);
@@ -58,7 +67,7 @@ impl PathRoutes {
         &self,
         headers: &HeaderMap,
         can_serve: impl Fn(&Route) -> bool,
-        has_room: impl Fn(&Route) -> bool,
+        load_of: impl Fn(&Route) -> RouteLoad,
     ) -> Option<Arc<Route>> {
         let request_number = match self.0.as_slice() {
             [oldest, _, ..] => oldest
@@ -71,7 +80,7 @@ impl PathRoutes {
         let selected = self.select(headers, request_number)?;
         let fallback = self
             .fallback(selected, can_serve)
-            .or_else(|| self.overflow(selected, has_room))
+            .or_else(|| self.overflow(selected, load_of))
             .filter(|_| self.by_header(headers).is_none());
         Some(fallback.unwrap_or(selected).clone())
     }
@@ -82,13 +91,26 @@ impl PathRoutes {
         (oldest.first_stage != route.first_stage && !can_serve(route) && can_serve(oldest)).then_some(oldest)
     }
 
-    /// Returns the other route of a rolling update if it has room and `route` has none.
+    /// Returns the other route of a rolling update if a request would wait much less there.
     ///
     /// A revision with thresholds keeps its share, because it could otherwise pass them by being too slow to get requests.
-    fn overflow(&self, route: &Route, has_room: impl Fn(&Route) -> bool) -> Option<&Arc<Route>> {
+    fn overflow(&self, route: &Route, load_of: impl Fn(&Route) -> RouteLoad) -> Option<&Arc<Route>> {
         let other = self.other_in_steps(route)?;
         let is_judged = route.is_rolling && !route.pipeline.rollout.thresholds.is_empty();
-        (!is_judged && !has_room(route) && has_room(other)).then_some(other)
+        let is_quicker = match (load_of(route), load_of(other)) {
+            (RouteLoad::Free, _) | (_, RouteLoad::Unavailable) => false,
+            (RouteLoad::Unavailable, _) | (_, RouteLoad::Free) => true,
+            // The weights follow the replicas. The margins keep the shares exact at a low load.
+            (RouteLoad::Busy(own), RouteLoad::Busy(others)) => {
+                own.saturating_sub(2) * self.weight_of(other) > 2 * (others + 1) * self.weight_of(route)
+            }
+        };
+        (!is_judged && is_quicker).then_some(other)
+    }
+
+    fn weight_of(&self, route: &Route) -> usize {
+        let found = self.0.iter().find(|it| it.route.first_stage == route.first_stage);
+        found.map_or(0, |it| it.weight as usize)
     }
 
     /// Returns the route that shares the requests with `route` while one revision replaces the other in steps.

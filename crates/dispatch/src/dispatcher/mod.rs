@@ -258,10 +258,15 @@ impl Dispatcher {
         self.state.lock().targets.total().in_flight
     }
 
+    /// Returns the number of requests that wait here, plus that of the batches that have requests without a response.
+    pub fn unfinished(&self) -> usize {
+        // `in_flight` would miss batches whose requests are at later stages.
+        self.queued() + self.open_batches.load(Ordering::Relaxed)
+    }
+
     /// Returns whether requests wait here or may still be returned, for example from later stages on other nodes.
     pub(crate) fn has_requests(&self) -> bool {
-        // `in_flight` would miss batches whose requests are at later stages.
-        self.queued() > 0 || self.open_batches.load(Ordering::Relaxed) > 0
+        self.unfinished() > 0
     }
 
     /// Fails all queued requests with `code`, and rejects new ones with `Draining`. If `code` is `Draining`, requests that

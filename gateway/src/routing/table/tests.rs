@@ -5,6 +5,7 @@ use mosec_types::{PipelineName, Revision, RouteIndex, RouteSpec, StageIndex, Sta
 
 use super::*;
 use crate::metrics::Metrics;
+use crate::routing::weighted::RouteLoad;
 
 fn spec(stages: &[&str], routes: &[(&str, &[u16])]) -> Arc<PipelineSpec> {
     let stage = |mime: &&str| StageSpec {
@@ -270,7 +271,7 @@ fn the_requests_of_other_pipelines_do_not_change_a_share() {
         let route = table
             .find(path)
             .unwrap()
-            .select_next(&HeaderMap::new(), |_| true, |_| true)
+            .select_next(&HeaderMap::new(), |_| true, |_| RouteLoad::Free)
             .unwrap();
         counts[route.first_stage.revision.0 as usize - 1] += 1;
     }
@@ -387,20 +388,25 @@ fn the_closest_route_of_a_model_is_selected() {
 }
 
 #[test]
-fn a_rolling_update_sends_requests_to_the_revision_with_room() {
-    // The phase and weight of revision 2, whether it has thresholds, the revisions with room, and its requests of 100.
-    let cases: [(Phase, u32, bool, &[u64], usize); 9] = [
-        (Phase::Rolling, 25, false, &[1, 2], 25),
-        (Phase::Rolling, 25, false, &[], 25),
-        (Phase::Rolling, 25, false, &[1], 0),
-        (Phase::Rolling, 25, false, &[2], 100),
-        (Phase::Rolling, 25, true, &[1], 25),
-        (Phase::Rolling, 25, true, &[2], 100),
-        (Phase::Rolling, 100, false, &[1], 100),
-        (Phase::Canary, 25, false, &[1], 25),
-        (Phase::Canary, 25, false, &[2], 25),
+fn a_rolling_update_sends_requests_to_the_revision_with_the_shorter_wait() {
+    use RouteLoad::{Busy, Free, Unavailable};
+    // The phase and weight of revision 2, whether it has thresholds, the loads of both, and its requests of 100.
+    let cases = [
+        (Phase::Rolling, 25, false, [Free, Free], 25),
+        (Phase::Rolling, 25, false, [Busy(30), Busy(10)], 25),
+        (Phase::Rolling, 25, false, [Busy(0), Busy(2)], 25),
+        (Phase::Rolling, 25, false, [Busy(12), Busy(12)], 0),
+        (Phase::Rolling, 88, false, [Busy(12), Busy(12)], 100),
+        (Phase::Rolling, 25, false, [Free, Busy(1)], 0),
+        (Phase::Rolling, 25, false, [Busy(1), Free], 100),
+        (Phase::Rolling, 25, false, [Busy(99), Unavailable], 0),
+        (Phase::Rolling, 25, true, [Free, Busy(9)], 25),
+        (Phase::Rolling, 25, true, [Busy(1), Free], 100),
+        (Phase::Rolling, 100, false, [Free, Busy(9)], 100),
+        (Phase::Canary, 25, false, [Free, Busy(9)], 25),
+        (Phase::Canary, 25, false, [Busy(9), Free], 25),
     ];
-    for (phase, weight, has_thresholds, with_room, expected) in cases {
+    for (phase, weight, has_thresholds, loads, expected) in cases {
         let mut spec = spec(&["a"], &[("/x", &[0])]);
         Arc::make_mut(&mut spec).rollout.thresholds.max_errors = has_thresholds.then_some(100);
         let deployment = |revision, phase, weight| Deployment {
@@ -412,12 +418,9 @@ fn a_rolling_update_sends_requests_to_the_revision_with_room() {
             deployment(2, phase.clone(), weight),
         ]);
         let routes = table.find("/x").unwrap();
-        let has_room = |route: &Route| with_room.contains(&route.first_stage.revision.0);
-        let selected = (0..100).filter_map(|_| routes.select_next(&HeaderMap::new(), |_| true, has_room));
+        let load_of = |route: &Route| loads[route.first_stage.revision.0 as usize - 1];
+        let selected = (0..100).filter_map(|_| routes.select_next(&HeaderMap::new(), |_| true, load_of));
         let count = selected.filter(|route| route.first_stage == key(2, 0)).count();
-        assert_eq!(
-            count, expected,
-            "{phase:?} {weight} {has_thresholds} {with_room:?}"
-        );
+        assert_eq!(count, expected, "{phase:?} {weight} {has_thresholds} {loads:?}");
     }
 }
