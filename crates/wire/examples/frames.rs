@@ -105,6 +105,7 @@ pub(crate) fn samples() -> Vec<Frame> {
                 last_batch: 0x9192_9394_9596_9798,
                 lanes: 0x8586_8788,
                 waited: Duration::from_micros(0xa1a2_a3a4_a5a6),
+                caller: Some(StageIndex(0xb1b2)),
                 has_only_jobs: true,
                 needs_turns: false,
                 needs_answer: true,

@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mosec_shm_ring::Slice;
 use mosec_types::spec::RouteIndex;
-use mosec_types::{ErrorCode, RequestId, Span, StageKey};
+use mosec_types::{ErrorCode, RequestId, Span, StageIndex, StageKey};
 
 /// Requests that are sent to one stage together.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -189,6 +189,8 @@ pub struct Demand {
     pub lanes: u32,
     /// Time for which the oldest request has waited.
     pub waited: Duration,
+    /// The stage that has made this request, if it is a call. Upstreams with different callers take turns.
+    pub caller: Option<StageIndex>,
     pub has_only_jobs: bool,
     /// Whether the node should serve its upstreams in turns, because the age of these requests would starve the others.
     pub needs_turns: bool,

@@ -102,8 +102,8 @@ fn used_capacity(shape: &Shape) -> f64 {
 }
 
 /// Returns the mean and the 99th percentile of the ideal queue's latencies, each divided by ours.
-fn latency_ratios(shape: &Shape, seconds: u64) -> [f64; 2] {
-    let workload = Workload::new(shape, 0.8, seconds, true, &mut SmallRng::seed_from_u64(1));
+fn latency_ratios(shape: &Shape, load: f64, seconds: u64) -> [f64; 2] {
+    let workload = Workload::new(shape, load, seconds, true, &mut SmallRng::seed_from_u64(1));
     let [ideal, ours] = [workload.ideal_latencies(shape), run(shape, &workload).latencies].map(|mut all| {
         all.sort_unstable();
         [
@@ -150,9 +150,22 @@ fn an_overloaded_cluster_uses_all_replicas() {
 #[test]
 fn latencies_are_close_to_those_of_one_ideal_queue() {
     for (name, shape) in usual_shapes() {
-        let ratios = latency_ratios(&shape, 60);
+        let ratios = latency_ratios(&shape, 0.8, 60);
         println!("{name}: {ratios:.2?} for the mean and the p99");
         assert!(ratios.iter().all(|&ratio| ratio >= 0.9), "{name}: {ratios:?}");
+    }
+}
+
+#[test]
+fn a_long_queue_within_the_timeout_does_not_put_a_busy_sender_last() {
+    for kind in [Clients, Chain, Calls] {
+        // The last requests wait for about half of their timeout.
+        let ratios = latency_ratios(&shape(&[(kind, &[3, 1, 1])], &[4, 2, 1], 1), 1.6, 16);
+        println!("{kind:?}: {ratios:.2?} for the mean and the p99");
+        assert!(
+            ratios.iter().all(|&ratio| (0.95..1.02).contains(&ratio)),
+            "{kind:?}: {ratios:?}"
+        );
     }
 }
 

@@ -25,9 +25,8 @@ use crate::request::origin::Origin;
 /// queues between them.
 const ARRIVALS_PER_START: usize = 2;
 
-/// If a request has waited for this number of batches, or for a quarter of its time, its queue has a flood. Random arrivals
-/// rarely cause such a wait.
-const FLOOD_BATCHES: u32 = 16;
+/// A retry counts as having waited for this number of batches. Random arrivals rarely cause such a wait.
+const RETRY_HEAD_START: u32 = 16;
 
 /// The credit of a batch at the previous stage. Dropping the last reference returns it.
 pub type UpstreamCredit = Arc<dyn Any + Send + Sync>;
@@ -128,22 +127,23 @@ impl Backlog {
     pub(crate) fn need(&self, batch_time: Duration, now: Instant) -> Need {
         let oldest = self.waiting.oldest();
         let waited = oldest.map_or(Duration::ZERO, |request| now - request.arrived);
-        let flood_time = batch_time.saturating_mul(FLOOD_BATCHES);
-        let has_flood =
-            oldest.is_some_and(|request| waited > flood_time || waited * 3 > request.deadline - now);
+        let has_flood = self.waiting.has_flood(now) || self.clients() > self.capacity / 2;
         let has_only_jobs = self.clients() == 0 && !self.has_returned();
         // Retries go first, because they have already waited once.
         let head_start = if self.retries.is_empty() {
             Duration::ZERO
         } else {
-            flood_time
+            batch_time.saturating_mul(RETRY_HEAD_START)
         };
         Need {
             requests: self.len(),
             lanes: self.waiting.client_lanes(),
             waited: waited.max(head_start),
+            caller: oldest
+                .and_then(|request| request.origin.call)
+                .map(|call| call.caller),
             has_only_jobs,
-            needs_turns: !has_only_jobs && (has_flood || self.waiting.has_turns() || self.was_overloaded()),
+            needs_turns: !has_only_jobs && has_flood,
             ..Need::default()
         }
     }

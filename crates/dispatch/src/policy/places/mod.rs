@@ -4,7 +4,7 @@
 //! can fill one batch.
 //!
 //! 1. A free place is reserved for the upstream whose request has waited longest. As in one [queue](crate::queue), clients
-//!    go before jobs, and upstreams take turns if one of them has a flood or calls.
+//!    go before jobs, and upstreams take turns if their callers differ, or if one of them has a flood.
 //! 2. Any upstream may use the other free places. Recent upstreams get their number, and the others assume one. After a
 //!    report of none, an upstream always gets another report when that ends.
 //! 3. Requests that find no place return to their upstream.
@@ -189,10 +189,7 @@ impl Places {
     fn reserve(&mut self, free: usize, is_turn_of_jobs: bool, now: Instant) -> usize {
         let mut left = free.saturating_sub(self.reserved());
         let has_place_for_jobs = |it: &Upstream| it.demand.has_only_jobs && it.reserved > 0;
-        let has_turns = self
-            .upstreams
-            .iter()
-            .any(|it| it.demand.needs_turns && it.demand.requests > 0);
+        let has_turns = self.has_turns();
         while left > 0 {
             let prefers_jobs = is_turn_of_jobs && !self.upstreams.iter().any(has_place_for_jobs);
             let waiting = self.upstreams.iter_mut();
@@ -216,6 +213,16 @@ impl Places {
             next.needs_answer = true;
         }
         left
+    }
+
+    /// Returns whether upstreams take turns. Otherwise, the oldest request goes first.
+    fn has_turns(&self) -> bool {
+        let demands = self.upstreams.iter().map(|upstream| &upstream.demand);
+        let mut clients = demands
+            .filter(|it| it.requests > 0 && !it.has_only_jobs)
+            .peekable();
+        let caller = clients.peek().and_then(|it| it.caller);
+        clients.any(|it| it.needs_turns || it.caller != caller)
     }
 
     fn reserved(&self) -> usize {

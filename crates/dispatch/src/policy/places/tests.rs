@@ -82,6 +82,25 @@ fn the_oldest_requests_go_first_unless_an_upstream_needs_turns() {
 }
 
 #[test]
+fn upstreams_take_turns_only_if_their_callers_differ() {
+    for (other, expected) in [(Some(0), [0, 0, 1]), (Some(1), [0, 1, 0]), (None, [0, 1, 0])] {
+        let mut node = Node::new(1);
+        for (upstream, caller, seconds) in [(0, Some(0), 9), (1, other, 1)] {
+            let demand = Demand {
+                waited: Duration::from_secs(seconds),
+                caller: caller.map(mosec_types::StageIndex),
+                ..node.demand(2)
+            };
+            node.places.record_demand(Some(upstream), demand, node.now);
+        }
+        for upstream in expected {
+            assert_eq!(node.grants(1), [(upstream, 1)], "{other:?}");
+            node.send(upstream, 1, 1);
+        }
+    }
+}
+
+#[test]
 fn an_upstream_has_a_turn_for_each_of_its_lanes() {
     let mut node = Node::new(1);
     for (upstream, lanes) in [(0, 1), (1, 4)] {

@@ -157,9 +157,20 @@ impl<T: Queued> Queue<T> {
             .count()
     }
 
-    /// Returns whether the lanes take turns.
-    pub(crate) fn has_turns(&self) -> bool {
-        self.has_turns
+    /// Returns whether the requests of other processes would wait too long if they went after all older ones of this queue.
+    ///
+    /// This is so if the queue is overloaded or too long for its timeout, if its own lanes take turns, or if a request has
+    /// several waiting calls.
+    pub(crate) fn has_flood(&self, now: Instant) -> bool {
+        let is_too_long = |item: &T| {
+            let request = item.request();
+            self.is_too_long(now + (request.deadline - request.arrived), now)
+        };
+        let has_many_calls = |lane: &Lane<T>| !lane.source.is_job && lane.len > lane.entries.len();
+        self.was_overloaded()
+            || self.oldest().is_some_and(is_too_long)
+            || (self.has_turns && self.client_lanes() > 1)
+            || self.lanes.iter().any(has_many_calls)
     }
 
     /// Returns whether jobs go next, however many clients wait.

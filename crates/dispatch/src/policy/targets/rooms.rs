@@ -6,6 +6,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use mosec_types::StageIndex;
 use mosec_wire::{Demand, Room};
 use tokio::time::Instant;
 
@@ -42,6 +43,7 @@ pub(crate) struct Need {
     pub(crate) requests: usize,
     pub(crate) lanes: usize,
     pub(crate) waited: Duration,
+    pub(crate) caller: Option<StageIndex>,
     pub(crate) has_only_jobs: bool,
     pub(crate) needs_turns: bool,
     /// Whether the requests compete at all targets, because a job could otherwise take the next place for an hour.
@@ -265,6 +267,7 @@ impl<T> Entry<T> {
             last_batch: self.known.uncounted.back().map_or(0, |&(number, _)| number),
             lanes: u32::try_from(need.lanes).unwrap_or(u32::MAX),
             waited: need.waited,
+            caller: need.caller,
             has_only_jobs: need.has_only_jobs,
             needs_turns: need.needs_turns,
             needs_answer,

@@ -2,16 +2,18 @@
 //!
 //! | kind | body |
 //! |---|---|
-//! | `Demand` | number (8 bytes), last batch (8), requests (4), lanes (4), microseconds waited (8), only jobs (1), needs turns (1), needs an answer (1) |
+//! | `Demand` | number (8 bytes), last batch (8), requests (4), lanes (4), microseconds waited (8), caller (2), whether there is one (1), only jobs (1), needs turns (1), needs an answer (1) |
 //! | `Room` | last batch (8 bytes), requests (4), whether that number is known (1), needs an answer (1) |
 
 use std::time::Duration;
+
+use mosec_types::StageIndex;
 
 use super::FrameError;
 use super::fields::{Fields, FrameBuffer};
 use crate::link::{Demand, Room};
 
-pub(super) const DEMAND_BYTES: usize = 35;
+pub(super) const DEMAND_BYTES: usize = 38;
 pub(super) const ROOM_BYTES: usize = 14;
 
 pub(super) fn encode_demand(demand: &Demand, buffer: &mut FrameBuffer) {
@@ -24,7 +26,9 @@ pub(super) fn encode_demand(demand: &Demand, buffer: &mut FrameBuffer) {
             .unwrap_or(u64::MAX)
             .to_le_bytes(),
     );
+    buffer.put(&demand.caller.map_or(0, |stage| stage.0).to_le_bytes());
     buffer.put(&[
+        demand.caller.is_some().into(),
         demand.has_only_jobs.into(),
         demand.needs_turns.into(),
         demand.needs_answer.into(),
@@ -38,6 +42,10 @@ pub(super) fn decode_demand(mut fields: Fields<'_>) -> Result<Demand, FrameError
         requests: fields.u32()?,
         lanes: fields.u32()?,
         waited: Duration::from_micros(fields.u64()?),
+        caller: {
+            let stage = StageIndex(fields.u16()?);
+            fields.flag()?.then_some(stage)
+        },
         has_only_jobs: fields.flag()?,
         needs_turns: fields.flag()?,
         needs_answer: fields.flag()?,

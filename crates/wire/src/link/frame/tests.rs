@@ -103,7 +103,12 @@ fn frame() -> impl Strategy<Value = Frame> {
         }
     });
     let idle = stage().prop_map(|stage| Frame::Idle { stage });
-    let demand = (stage(), any::<([u64; 3], [u32; 2], [bool; 3])>()).prop_map(|(stage, fields)| {
+    let demand = (
+        stage(),
+        any::<Option<u16>>(),
+        any::<([u64; 3], [u32; 2], [bool; 3])>(),
+    );
+    let demand = demand.prop_map(|(stage, caller, fields)| {
         let ([number, last_batch, micros], [requests, lanes], [has_only_jobs, needs_turns, needs_answer]) =
             fields;
         let waited = Duration::from_micros(micros);
@@ -113,6 +118,7 @@ fn frame() -> impl Strategy<Value = Frame> {
             lanes,
             last_batch,
             waited,
+            caller: caller.map(StageIndex),
             has_only_jobs,
             needs_turns,
             needs_answer,
