@@ -9,8 +9,11 @@ use tokio::time::Instant;
 
 /// Number of batches with jobs after which clients get a batch of their own again, which measures its time.
 const MEASURE_AFTER: u32 = 32;
-/// Number of batches of one kind after which the other kind is forgotten.
-const MEMORY: u32 = 2 * MEASURE_AFTER;
+/// Number of batches with jobs after which clients are forgotten.
+const CLIENT_MEMORY: u32 = 2 * MEASURE_AFTER;
+/// Number of batches of clients after which jobs are forgotten. Waiting jobs would have had a batch by then, unless clients
+/// leave no room to fill. It is short, because clients may wait at a busy node for as long as a stage is mixed.
+const JOB_MEMORY: u32 = 8;
 /// Only shorter jobs are claimed ahead, and can fill batches. For longer ones, a commit between two costs less than 1 %.
 pub const SHORT: Duration = Duration::from_secs(2);
 /// Limits the wait for the jobs that gateways send when they get the results of the last batch.
@@ -59,9 +62,9 @@ impl Sharing {
     }
 
     pub fn record_end(&mut self, has_jobs: bool, time: Duration, now: Instant) {
-        let (same, other) = match has_jobs {
-            true => (&mut self.with_jobs, &mut self.without_jobs),
-            false => (&mut self.without_jobs, &mut self.with_jobs),
+        let (same, other, memory) = match has_jobs {
+            true => (&mut self.with_jobs, &mut self.without_jobs, CLIENT_MEMORY),
+            false => (&mut self.without_jobs, &mut self.with_jobs, JOB_MEMORY),
         };
         *same = Some(Last {
             time,
@@ -71,7 +74,7 @@ impl Sharing {
         });
         other.take_if(|last| {
             last.age += 1;
-            last.age >= MEMORY
+            last.age >= memory
         });
     }
 
@@ -154,7 +157,7 @@ mod tests {
             [0, 1, 63, 64].map(|jobs| after(1, jobs, now).is_mixed()),
             [false, true, true, false]
         );
-        for (has_jobs, time, batches) in [(true, SHORT, 1), (false, ms(1), MEMORY)] {
+        for (has_jobs, time, batches) in [(true, SHORT, 1), (false, ms(1), 8)] {
             let mut sharing = after(1, 1, now);
             (0..batches).for_each(|_| sharing.record_end(has_jobs, time, now));
             assert!(!sharing.is_mixed());
