@@ -187,6 +187,8 @@ pub struct Demand {
     pub last_batch: u64,
     /// Number of API keys and callers among the requests. If upstreams take turns, each of them counts as one.
     pub lanes: u32,
+    /// A hash of these keys and callers. Upstreams with the same one divide their turns by the lengths of their queues.
+    pub group: Option<NonZeroU32>,
     /// Time for which the oldest request has waited.
     pub waited: Duration,
     /// The stage that has made this request, if it is a call. Upstreams with different callers take turns.

@@ -137,7 +137,8 @@ impl Backlog {
         };
         Need {
             requests: self.len(),
-            lanes: self.waiting.client_lanes(),
+            lanes: self.waiting.client_lane_count(),
+            group: self.waiting.group(),
             waited: waited.max(head_start),
             caller: oldest
                 .and_then(|request| request.origin.call)

@@ -26,6 +26,8 @@ const MIN_RESERVATION_TIME: Duration = Duration::from_millis(100);
 
 /// The distance between two turns of a lane. An upstream with several lanes has its turns at a part of this distance.
 const ROUND: u64 = 1 << 16;
+/// Each queue of a group counts as longer by one in this many of the group's requests, so that a flood does not stop a short one.
+const BONUS_PARTS: u64 = 16;
 
 /// As in [`BatchOwner::link`](crate::BatchOwner::link).
 pub type UpstreamId = Option<usize>;
@@ -192,27 +194,45 @@ impl Places {
         let has_turns = self.has_turns();
         while left > 0 {
             let prefers_jobs = is_turn_of_jobs && !self.upstreams.iter().any(has_place_for_jobs);
-            let waiting = self.upstreams.iter_mut();
-            let waiting = waiting.filter(|it| it.demand.requests as usize > it.reserved);
-            let precedence = |it: &&mut Upstream| {
+            let waiting = self.upstreams.iter().enumerate();
+            let waiting = waiting.filter(|(_, it)| it.demand.requests as usize > it.reserved);
+            let precedence = |(_, it): &(usize, &Upstream)| {
                 (
                     it.demand.has_only_jobs != prefers_jobs,
                     has_turns.then_some(it.turn),
                     Reverse(it.waited(now)),
                 )
             };
-            let Some(next) = waiting.min_by_key(precedence) else {
+            let Some((index, next)) = waiting.min_by_key(precedence) else {
                 break;
             };
+            let distance = self.distance_of_turns(&next.demand);
+            let next = &mut self.upstreams[index];
             // It gets a whole place, because more requests may have arrived since its demand.
             let requests = left.min(self.batch_size);
             left -= requests;
             self.last_turn = self.last_turn.max(next.turn);
-            next.turn = self.last_turn + ROUND / u64::from(next.demand.lanes.max(1));
+            next.turn = self.last_turn + distance;
             next.reserved += requests;
             next.needs_answer = true;
         }
         left
+    }
+
+    /// Returns the distance from one turn of a waiting upstream to its next.
+    ///
+    /// A group has one turn in each round for each of its lanes, as these would have in one queue. Its upstreams divide the turns
+    /// by the lengths of their queues, so that their requests wait equally long.
+    fn distance_of_turns(&self, demand: &Demand) -> u64 {
+        let distance = ROUND / u64::from(demand.lanes.max(1));
+        if demand.group.is_none() {
+            return distance;
+        }
+        let demands = self.upstreams.iter().map(|upstream| &upstream.demand);
+        let group = demands.filter(|it| it.group == demand.group && it.requests > 0);
+        let bonus = group.clone().map(|it| u64::from(it.requests)).sum::<u64>() / BONUS_PARTS;
+        let weight = |it: &Demand| u64::from(it.requests) + bonus;
+        distance.saturating_mul(group.map(weight).sum()) / weight(demand)
     }
 
     /// Returns whether upstreams take turns. Otherwise, the oldest request goes first.

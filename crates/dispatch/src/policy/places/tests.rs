@@ -120,6 +120,26 @@ fn an_upstream_has_a_turn_for_each_of_its_lanes() {
 }
 
 #[test]
+fn upstreams_with_the_same_keys_divide_their_turns_by_their_queues() {
+    let mut node = Node::new(1);
+    for (upstream, group, requests) in [(0, 1, 150_000), (1, 1, 10_000), (2, 2, 1000)] {
+        let demand = Demand {
+            group: std::num::NonZeroU32::new(group),
+            needs_turns: true,
+            ..node.demand(requests)
+        };
+        node.places.record_demand(Some(upstream), demand, node.now);
+    }
+    let mut places = [0usize; 3];
+    for _ in 0..180 {
+        let (upstream, _) = node.grants(1)[0];
+        places[upstream] += node.send(upstream, 1, 1);
+    }
+    let is_close = |(found, expected): (&usize, usize)| found.abs_diff(expected) <= 1;
+    assert!(places.iter().zip([80, 10, 90]).all(is_close), "{places:?}");
+}
+
+#[test]
 fn jobs_get_a_place_if_no_client_waits_or_if_it_is_their_turn() {
     for (clients, is_turn_of_jobs, expected) in [(5, false, [0, 2]), (5, true, [1, 1]), (1, false, [1, 1])] {
         let mut node = Node::new(1);

@@ -12,6 +12,7 @@ mod homes;
 mod job_share;
 mod lane;
 mod overload;
+mod upstream;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::mpsc::{self, Receiver, Sender};
@@ -147,30 +148,6 @@ impl<T: Queued> Queue<T> {
     /// Returns whether the last batch had jobs.
     pub fn follows_jobs(&self) -> bool {
         self.follows_jobs
-    }
-
-    /// Returns the number of lanes in which clients wait.
-    pub(crate) fn client_lanes(&self) -> usize {
-        self.lanes
-            .iter()
-            .filter(|lane| !lane.source.is_job && lane.len > 0)
-            .count()
-    }
-
-    /// Returns whether the requests of other processes would wait too long if they went after all older ones of this queue.
-    ///
-    /// This is so if the queue is overloaded or too long for its timeout, if its own lanes take turns, or if a request has
-    /// several waiting calls.
-    pub(crate) fn has_flood(&self, now: Instant) -> bool {
-        let is_too_long = |item: &T| {
-            let request = item.request();
-            self.is_too_long(now + (request.deadline - request.arrived), now)
-        };
-        let has_many_calls = |lane: &Lane<T>| !lane.source.is_job && lane.len > lane.entries.len();
-        self.was_overloaded()
-            || self.oldest().is_some_and(is_too_long)
-            || (self.has_turns && self.client_lanes() > 1)
-            || self.lanes.iter().any(has_many_calls)
     }
 
     /// Returns whether jobs go next, however many clients wait.

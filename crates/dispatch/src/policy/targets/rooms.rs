@@ -3,6 +3,7 @@
 //! [`crate::places`] has the side of the node.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -42,6 +43,7 @@ enum Free {
 pub(crate) struct Need {
     pub(crate) requests: usize,
     pub(crate) lanes: usize,
+    pub(crate) group: Option<NonZeroU32>,
     pub(crate) waited: Duration,
     pub(crate) caller: Option<StageIndex>,
     pub(crate) has_only_jobs: bool,
@@ -266,6 +268,7 @@ impl<T> Entry<T> {
             requests: u32::try_from(need.requests).unwrap_or(u32::MAX),
             last_batch: self.known.uncounted.back().map_or(0, |&(number, _)| number),
             lanes: u32::try_from(need.lanes).unwrap_or(u32::MAX),
+            group: need.group,
             waited: need.waited,
             caller: need.caller,
             has_only_jobs: need.has_only_jobs,

@@ -105,17 +105,21 @@ fn frame() -> impl Strategy<Value = Frame> {
     let idle = stage().prop_map(|stage| Frame::Idle { stage });
     let demand = (
         stage(),
-        any::<Option<u16>>(),
-        any::<([u64; 3], [u32; 2], [bool; 3])>(),
+        proptest::option::of(..u16::MAX),
+        any::<([u64; 3], [u32; 3], [bool; 3])>(),
     );
     let demand = demand.prop_map(|(stage, caller, fields)| {
-        let ([number, last_batch, micros], [requests, lanes], [has_only_jobs, needs_turns, needs_answer]) =
-            fields;
+        let (
+            [number, last_batch, micros],
+            [requests, lanes, group],
+            [has_only_jobs, needs_turns, needs_answer],
+        ) = fields;
         let waited = Duration::from_micros(micros);
         let demand = Demand {
             number,
             requests,
             lanes,
+            group: std::num::NonZeroU32::new(group),
             last_batch,
             waited,
             caller: caller.map(StageIndex),
