@@ -83,9 +83,9 @@ class Flood(Overload):
 
 
 class Failing(Overload):
-    """One of four replicas fails each request. The load is two thirds of the capacity of the others."""
+    """One replica fails all or some of its requests. The load is two thirds of the capacity of the others."""
 
-    caption = "One of four replicas fails"
+    caption = "One replica fails"
 
     def run(self, service: Service, options: Namespace) -> Iterator[Row]:
         first = 3

@@ -42,6 +42,7 @@ SHAPES = {
     "keys-tenants": Flood("many-tenants", capacity=4 / 0.22),
     "keys-full": Flood("short-queue"),
     "failing": Failing("failing"),
+    "flaky": Failing("flaky"),
 }
 
 

@@ -76,8 +76,12 @@ class FanOut(Loop):
 
 
 class FirstFails(Sleep):
+    def __init__(self, seconds: float, share: float) -> None:
+        super().__init__(seconds)
+        self.share = share
+
     def forward(self, item: Item) -> Item:
-        if self.worker_id == 1:
+        if self.worker_id == 1 and random.random() < self.share:
             raise RuntimeError("the device is lost")
         return super().forward(item)
 
@@ -110,7 +114,9 @@ def create_server(shape: str) -> Server:
             command = f"python engine.py {{socket}} {slots} {slots * SECONDS}"
             server.append_engine(command, replicas=REPLICAS, route="/inference", **limit)
         case "failing":
-            server.append_worker(FirstFails, num=4, args={"seconds": 0.1})
+            server.append_worker(FirstFails, num=4, args={"seconds": 0.1, "share": 1})
+        case "flaky":
+            server.append_worker(FirstFails, num=3, args={"seconds": 0.2 / 3, "share": 0.3})
     return server
 
 
