@@ -225,7 +225,8 @@ impl State {
             ..stage.window
         };
         // An agent would use further credits to pile up jobs at its own node.
-        if stage.is_mixed && stage.is_for_gateways && upstream != Upstream::Agent && !stage.has_homes {
+        let is_first_stage = stage.is_for_gateways && upstream != Upstream::Agent;
+        if stage.is_mixed && is_first_stage && !stage.has_homes && !window.is_shared {
             credit::for_overtaking_jobs(window)
         } else {
             window

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use mosec_dispatch::credit::Pace;
 use mosec_dispatch::places::{self, Places};
-use mosec_dispatch::{Demand, DispatchedBatch, Request, large};
+use mosec_dispatch::{BatchOwner, Demand, DispatchedBatch, Request, large};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::worker::Worker;
+use super::worker::batch::QueuedRequest;
 use super::{Pool, State};
 use crate::outliers::Access;
 
@@ -65,11 +66,10 @@ impl Pool {
 
     /// Decides whether the window that is published now may be shared.
     ///
-    /// It is not if requests have to wait at this node: to hide their transfer, to wait for their own worker, or to fill the
-    /// batches of short jobs.
+    /// It is not if requests have to wait at this node: to hide their transfer, or to wait for their own worker.
     pub(super) fn offer_places(&self, replicas: u32) -> bool {
         let needs_prefetching = self.places.pace.lock().needs_prefetching();
-        let is_offered = replicas > 0 && !needs_prefetching && self.patience.is_none() && !self.is_mixed();
+        let is_offered = replicas > 0 && !needs_prefetching && self.patience.is_none();
         self.places.is_offered.store(is_offered, Ordering::Relaxed);
         is_offered
     }
@@ -112,15 +112,32 @@ impl Pool {
             state.queue.has_jobs_upstream = places.has_waiting_jobs();
             placed
         };
-        // Such a request has no other replica, or would lose the next place too while it travels.
-        let is_slow = owner.link_time() > places::reservation_time(self.link_time()) / 2;
-        let stays = |request: &Request| {
-            is_slow
-                || request.size() > large::THRESHOLD_BYTES
-                || request.session().is_some()
-                || request.pin().is_some()
-        };
-        requests.extract_if(placed.., |request| !stays(request)).collect()
+        requests
+            .extract_if(placed.., |request| self.may_return(request, &**owner))
+            .collect()
+    }
+
+    /// Removes the jobs whose place has gone to a batch of only clients.
+    pub(super) fn remove_displaced_jobs(&self, state: &mut State) -> Vec<QueuedRequest> {
+        let has_jobs = state.queue.len() > state.queue.clients();
+        if !has_jobs || self.room_of_workers(state) > 0 {
+            return Vec::new();
+        }
+        let displaced = state.queue.extract(|queued| {
+            queued.request.origin.is_job
+                && !queued.runs_alone
+                && self.may_return(&queued.request, &*queued.owner)
+        });
+        self.metrics.queue_requests.sub(displaced.len() as i64);
+        displaced
+    }
+
+    /// Returns false if a request has no other replica, or would lose the next place too while it travels.
+    fn may_return(&self, request: &Request, owner: &dyn BatchOwner) -> bool {
+        owner.link_time() <= places::reservation_time(self.link_time()) / 2
+            && request.size() <= large::THRESHOLD_BYTES
+            && request.session().is_none()
+            && request.pin().is_none()
     }
 
     /// Returns whether an incomplete batch waits for the requests of upstreams that get the rest of its place.
@@ -176,6 +193,16 @@ impl Pool {
 
     /// Returns the number of further requests that would start at once, or as soon as their batch is complete.
     fn free_room(&self, state: &State) -> usize {
+        let room = self.room_of_workers(state);
+        // Without batches, requests stay in the queue beside a free place only if they wait for another replica.
+        match self.limits.max_requests {
+            1 => room,
+            _ => room.saturating_sub(state.queue.len()),
+        }
+    }
+
+    /// Returns the number of requests that fit into the free places, including those in the queue.
+    fn room_of_workers(&self, state: &State) -> usize {
         let batch_size = self.limits.max_requests;
         let room_of = |worker: &Arc<Worker>| {
             let places = worker.depth().min(worker.parallel_batches());
@@ -185,11 +212,6 @@ impl Pool {
                 _ => free * batch_size,
             }
         };
-        let room: usize = state.open_workers().map(room_of).sum();
-        // Without batches, requests stay in the queue beside a free place only if they wait for another replica.
-        match batch_size {
-            1 => room,
-            _ => room.saturating_sub(state.queue.len()),
-        }
+        state.open_workers().map(room_of).sum()
     }
 }

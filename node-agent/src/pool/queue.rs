@@ -136,7 +136,11 @@ impl Pool {
         }
         self.follow_workers();
         if self.shares_places() {
-            self.share_places(&self.state.lock());
+            let mut state = self.state.lock();
+            let displaced = self.remove_displaced_jobs(&mut state);
+            self.share_places(&state);
+            drop(state);
+            return_to_owners(displaced, FailureCause::NoPlace);
         }
     }
 

@@ -22,6 +22,8 @@ impl Pool {
         let waiting = Waiting { clients, jobs };
         match sharing.decide(waiting, batch_size, state.has_idle_worker(), Instant::now()) {
             Next::Take(most) => return Some(most),
+            // With shared places, the batch has already waited for all jobs that upstreams have announced.
+            Next::WaitUntil(_) if self.shares_places() => return Some(batch_size),
             Next::WaitUntil(due) => self.send_queue_at(due, state),
             Next::Wait => {}
         }

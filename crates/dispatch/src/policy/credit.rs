@@ -119,7 +119,7 @@ pub fn slow_after(batch_time: Option<Duration>) -> Duration {
     batch_time.map_or(FIRST_SLOW_TIME, |time| (time * 4).max(MIN_SLOW_TIME))
 }
 
-/// Widens the window of a first stage that has both clients and short jobs.
+/// Widens the window of a first stage that has both clients and short jobs, unless it is shared.
 ///
 /// It gets a credit for clients, and one for the jobs that they have displaced. Each replica counts twice, so that clients
 /// do not wait upstream.

@@ -12,7 +12,7 @@ const MEASURE_AFTER: u32 = 32;
 /// Number of batches with jobs after which clients are forgotten.
 const CLIENT_MEMORY: u32 = 2 * MEASURE_AFTER;
 /// Number of batches of clients after which jobs are forgotten. Waiting jobs would have had a batch by then, unless clients
-/// leave no room to fill. It is short, because clients may wait at a busy node for as long as a stage is mixed.
+/// leave no room to fill. It is short, because clients may wait at a busy node while a stage is mixed and its window is not shared.
 const JOB_MEMORY: u32 = 8;
 /// Only shorter jobs are claimed ahead, and can fill batches. For longer ones, a commit between two costs less than 1 %.
 pub const SHORT: Duration = Duration::from_secs(2);

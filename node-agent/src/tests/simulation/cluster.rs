@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mosec_dispatch::{DispatchMetrics, Dispatcher, Links, Origin, Outcome, Registry, StageConfig};
 use mosec_shm_ring::Batch;
-use mosec_types::spec::Batching;
+use mosec_types::spec::{Batching, JobSpec};
 use mosec_types::{ErrorCode, RequestId, StageIndex, Topology};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
@@ -102,7 +102,10 @@ struct Replica {
 impl Cluster {
     pub(super) async fn start(shape: &Shape) -> Self {
         let mut topology = topology(1, 4096);
-        let model = &mut Arc::make_mut(&mut topology.deployments[0].spec).stages[1];
+        let spec = Arc::make_mut(&mut topology.deployments[0].spec);
+        let has_jobs = shape.senders.iter().any(|sender| sender.kind == Kind::Jobs);
+        spec.routes[usize::from(MODEL_ROUTE)].jobs = has_jobs.then(JobSpec::default);
+        let model = &mut spec.stages[1];
         (model.replicas, model.max_batch_size) = (shape.replicas() as u32, shape.batch_size as u32);
         (model.max_wait, model.batching) = (Duration::from_millis(MAX_WAIT), Batching::Window);
         let mut cluster = Self {

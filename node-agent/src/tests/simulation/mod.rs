@@ -170,6 +170,16 @@ fn a_long_queue_within_the_timeout_does_not_put_a_busy_sender_last() {
 }
 
 #[test]
+fn clients_and_short_jobs_share_all_replicas() {
+    let mixed = |batch_size| shape(&[(Clients, &[1; 4]), (Jobs, &[1; 4])], &[1; 8], batch_size);
+    let shares = [1, 4].map(|batch_size| used_capacity(&mixed(batch_size)));
+    // The slowest jobs take longer than in the ideal queue, because clients go first.
+    let [mean, _] = latency_ratios(&mixed(1), 0.8, 30);
+    println!("{shares:.2?} of the capacity, {mean:.2} for the mean");
+    assert!(shares.iter().all(|&share| share >= 0.95) && mean >= 0.9);
+}
+
+#[test]
 fn no_replica_is_idle_while_a_request_waits_in_random_clusters() {
     check_random_clusters(0..24);
 }

@@ -67,7 +67,7 @@ struct Upstream {
     /// [`Places::batches`] at its last message.
     heard_at: u64,
     /// The room that it assumes. `None` if it needs a report in any case.
-    told: Option<usize>,
+    reported: Option<usize>,
     /// As in [`Room::needs_answer`].
     needs_answer: bool,
 }
@@ -89,9 +89,9 @@ impl Places {
         let upstream = self.hear(id);
         let room = free.saturating_sub(reserved - upstream.reserved);
         upstream.last_batch = upstream.last_batch.max(number);
-        upstream.told = upstream
-            .told
-            .and_then(|told| told.checked_sub(requests))
+        upstream.reported = upstream
+            .reported
+            .and_then(|reported| reported.checked_sub(requests))
             .filter(|_| requests <= room);
         // A large batch may arrive after a later demand, which does not include its requests.
         if number > upstream.demand.number {
@@ -116,7 +116,9 @@ impl Places {
         }
         // An upstream that waits beside its reservation has not counted it.
         let has_missed_room = demand.requests > 0 && upstream.reserved > 0;
-        upstream.told.take_if(|_| demand.needs_answer || has_missed_room);
+        upstream
+            .reported
+            .take_if(|_| demand.needs_answer || has_missed_room);
     }
 
     /// Forgets an upstream whose link has ended.
@@ -150,7 +152,7 @@ impl Places {
         self.upstreams.iter().any(has_jobs)
     }
 
-    /// Hands out the room of the node, and calls `tell` for each upstream that needs to know.
+    /// Hands out the room of the node, and calls `report` for each upstream that needs to know.
     ///
     /// `is_turn_of_jobs`: whether jobs get one place before clients. `link_time`: as in [`reservation_time`].
     pub fn share(
@@ -159,7 +161,7 @@ impl Places {
         is_turn_of_jobs: bool,
         link_time: Duration,
         now: Instant,
-        mut tell: impl FnMut(UpstreamId, Room),
+        mut report: impl FnMut(UpstreamId, Room),
     ) {
         let unreserved = self.reserve(free, is_turn_of_jobs, now);
         let (batch_size, batches) = (self.batch_size, self.batches);
@@ -173,7 +175,7 @@ impl Places {
             }
             let is_recent = position <= MAX_INFORMED && batches - upstream.heard_at < MAX_SILENT_BATCHES;
             let news = upstream.next_room(unreserved, batch_size);
-            let awaits_room = upstream.told == Some(0) && news.is_none();
+            let awaits_room = upstream.reported == Some(0) && news.is_none();
             let is_kept = is_recent || awaits_room || upstream.is_expected();
             if news.is_some() || !is_kept {
                 let room = Room {
@@ -181,7 +183,7 @@ impl Places {
                     last_batch: upstream.last_batch,
                     needs_answer: std::mem::take(&mut upstream.needs_answer),
                 };
-                tell(upstream.id, room);
+                report(upstream.id, room);
             }
             is_kept
         });
@@ -291,12 +293,12 @@ impl Upstream {
         let most = self.reserved + unreserved;
         // A node with many places holds back a quarter, so that it need not report each one that others take.
         let room = most - unreserved / batch_size / 4 * batch_size;
-        let is_good_enough = self.told.is_some_and(|told| {
-            told.div_ceil(batch_size) <= most.div_ceil(batch_size)
-                && 2 * told >= room
-                && told.is_multiple_of(batch_size) == room.is_multiple_of(batch_size)
+        let is_good_enough = self.reported.is_some_and(|reported| {
+            reported.div_ceil(batch_size) <= most.div_ceil(batch_size)
+                && 2 * reported >= room
+                && reported.is_multiple_of(batch_size) == room.is_multiple_of(batch_size)
         });
-        (self.needs_answer || !is_good_enough).then(|| *self.told.insert(room))
+        (self.needs_answer || !is_good_enough).then(|| *self.reported.insert(room))
     }
 }
 

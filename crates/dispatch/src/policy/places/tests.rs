@@ -46,18 +46,19 @@ impl Node {
     }
 
     fn share(&mut self, free: usize, is_turn_of_jobs: bool) -> BTreeMap<usize, Room> {
-        let mut told = BTreeMap::new();
+        let mut reported = BTreeMap::new();
         self.places
             .share(free, is_turn_of_jobs, Duration::ZERO, self.now, |id, room| {
-                told.insert(id.unwrap(), room);
+                reported.insert(id.unwrap(), room);
             });
-        told
+        reported
     }
 
     /// Returns the upstreams that get a report of room, with its size.
     fn grants(&mut self, free: usize) -> Vec<(usize, u32)> {
-        let told = self.share(free, false).into_iter();
-        told.filter_map(|(id, room)| Some((id, room.requests.filter(|&it| it > 0)?)))
+        let reported = self.share(free, false).into_iter();
+        reported
+            .filter_map(|(id, room)| Some((id, room.requests.filter(|&it| it > 0)?)))
             .collect()
     }
 }
@@ -149,8 +150,8 @@ fn jobs_get_a_place_if_no_client_waits_or_if_it_is_their_turn() {
         };
         node.places.record_demand(Some(0), jobs, node.now);
         node.ask(1, clients);
-        let told = node.share(2, is_turn_of_jobs);
-        assert_eq!([told[&0].requests, told[&1].requests], expected.map(Some));
+        let reported = node.share(2, is_turn_of_jobs);
+        assert_eq!([reported[&0].requests, reported[&1].requests], expected.map(Some));
     }
 }
 
@@ -173,9 +174,12 @@ fn a_reserved_place_is_lost_if_it_is_not_used_in_time() {
     assert_eq!(node.grants(1), [(0, 1)]);
     assert_eq!(node.send(2, 1, 1), 0, "no other upstream may take it");
     node.places.expire(node.places.next_expiry().unwrap());
-    let told = node.share(1, false);
-    assert_eq!((told[&0].requests, told[&0].needs_answer), (Some(0), true));
-    assert_eq!(told[&1].requests, Some(1));
+    let reported = node.share(1, false);
+    assert_eq!(
+        (reported[&0].requests, reported[&0].needs_answer),
+        (Some(0), true)
+    );
+    assert_eq!(reported[&1].requests, Some(1));
 }
 
 #[test]
@@ -262,12 +266,12 @@ fn no_room_is_left_while_an_upstream_waits_and_none_is_told_of_too_many_places()
             for upstream in &node.places.upstreams {
                 let waits = upstream.demand.requests as usize > upstream.reserved;
                 assert!(!waits || unreserved == 0, "seed {seed}");
-                let (told, most) = (upstream.told.unwrap(), upstream.reserved + unreserved);
+                let (reported, most) = (upstream.reported.unwrap(), upstream.reserved + unreserved);
                 assert!(
-                    told.div_ceil(batch_size) <= most.div_ceil(batch_size),
+                    reported.div_ceil(batch_size) <= most.div_ceil(batch_size),
                     "seed {seed}"
                 );
-                assert_eq!(told > 0, most > 0, "seed {seed}");
+                assert_eq!(reported > 0, most > 0, "seed {seed}");
             }
         }
     }
