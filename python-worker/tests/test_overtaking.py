@@ -150,7 +150,7 @@ def test_lists_of_one_batch_spread_over_nodes_and_queries_do_not(tmp_path, nodes
     with Cluster() as cluster, contextlib.ExitStack() as stack:
         cluster.start(agents=nodes)
         cluster.deploy({"pipeline": "lists", "source": tmp_path / "source", "timeout": "60s", "stages": stages})
-        wait_until(lambda: read_metric(cluster.url, "mosec_dispatch_credits") == 2 * nodes, "the windows of all nodes")
+        wait_until(lambda: read_metric(cluster.url, "mosec_dispatch_credits") == nodes, "the windows of all nodes")
         lists = [stack.enter_context(Lists(tmp_path / name, [cluster.url], "/inference", groups=0)) for name in names]
         wait_until(lambda: sum(each.groups() > 0 for each in lists) >= nodes, "a list on each node")
         for name in names:
