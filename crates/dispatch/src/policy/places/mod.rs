@@ -119,6 +119,13 @@ impl Places {
         upstream
             .reported
             .take_if(|_| demand.needs_answer || has_missed_room);
+        // The long distance of a short queue in a flood must not delay the requests of another key that arrive there.
+        let current = upstream.demand;
+        if current.requests > 0 {
+            let latest = last_turn + self.distance_of_turns(&current);
+            let upstream = &mut self.upstreams[0];
+            upstream.turn = upstream.turn.min(latest);
+        }
     }
 
     /// Forgets an upstream whose link has ended.
@@ -251,7 +258,7 @@ impl Places {
         self.upstreams.iter().map(|upstream| upstream.reserved).sum()
     }
 
-    /// Returns an upstream that has sent something.
+    /// Returns an upstream that has sent something, and moves it to the first position.
     fn hear(&mut self, id: UpstreamId) -> &mut Upstream {
         let index = self.upstreams.iter().position(|upstream| upstream.id == id);
         let index = index.unwrap_or_else(|| {

@@ -141,6 +141,29 @@ fn upstreams_with_the_same_keys_divide_their_turns_by_their_queues() {
 }
 
 #[test]
+fn another_key_does_not_wait_for_the_rare_turns_of_a_short_queue() {
+    let mut node = Node::new(1);
+    let ask = |node: &mut Node, upstream, group, requests| {
+        let demand = Demand {
+            group: std::num::NonZeroU32::new(group),
+            needs_turns: true,
+            ..node.demand(requests)
+        };
+        node.places.record_demand(Some(upstream), demand, node.now);
+    };
+    let serve = |node: &mut Node| {
+        let (upstream, _) = node.grants(1)[0];
+        node.send(upstream, 1, 1);
+        upstream
+    };
+    ask(&mut node, 0, 1, 1000);
+    ask(&mut node, 1, 1, 3);
+    assert_eq!([(); 4].map(|()| serve(&mut node)), [1, 0, 0, 0]);
+    ask(&mut node, 1, 2, 3);
+    assert!([(); 2].map(|()| serve(&mut node)).contains(&1));
+}
+
+#[test]
 fn jobs_get_a_place_if_no_client_waits_or_if_it_is_their_turn() {
     for (clients, is_turn_of_jobs, expected) in [(5, false, [0, 2]), (5, true, [1, 1]), (1, false, [1, 1])] {
         let mut node = Node::new(1);
@@ -247,7 +270,7 @@ fn an_upstream_that_knows_of_no_room_hears_only_of_a_place_that_none_waits_for()
 }
 
 #[test]
-fn no_room_is_left_while_an_upstream_waits_and_none_is_told_of_too_many_places() {
+fn no_room_is_left_while_an_upstream_waits_and_no_report_has_too_many_places() {
     for seed in 0..200 {
         let mut random = SmallRng::seed_from_u64(seed);
         let batch_size = random.random_range(1..=4);

@@ -376,9 +376,12 @@ impl<T: Queued> Queue<T> {
         }
         let next_in = |number: usize| {
             let lane = &self.lanes[number];
-            let order = match lane.source.is_job {
-                true => Order::OldestFirst,
-                false => self.overload.order(),
+            let order = if lane.source.is_job {
+                Order::OldestFirst
+            } else if self.lanes.len() > 1 && lane.source.caller.is_none() {
+                self.overload.order_of_lane(lane.entries.front()?.ticket.0)
+            } else {
+                self.overload.order()
             };
             let index = lane.next(order, can_run)?;
             suits(lane, &lane.entries[index].first).then_some((number, index))

@@ -22,6 +22,8 @@ const STARTS_PER_LOSS: u64 = 10;
 const TRIAL_ROUNDS: u32 = 8;
 /// Minimum time between two false alarms, in the same unit. Each one doubles the wait of the queued requests.
 const FALSE_ALARM_ROUNDS: u32 = 50;
+/// A lane keeps up while its oldest request has waited for less than one in this many parts of the patience.
+const KEEPING_UP_PARTS: u32 = 4;
 /// A call of a stream that has run for hours says nothing about the patience of clients.
 const MAX_PATIENCE: Duration = Duration::from_secs(600);
 
@@ -54,6 +56,8 @@ pub(super) struct Overload {
     order: Order,
     patience: Duration,
     last_loss: Option<(RequestId, Instant)>,
+    /// When the latest request has arrived. It is set only after a loss.
+    last_arrival: Option<Instant>,
     /// When the order is reviewed.
     review: Option<Instant>,
     /// Whether the batches are so long that a whole streak would cost too much in each trial.
@@ -80,6 +84,17 @@ struct Tally {
 impl Overload {
     pub(super) fn order(&self) -> Order {
         self.order
+    }
+
+    /// Returns the order of a lane beside others. `oldest`: when its oldest request was queued.
+    ///
+    /// A lane that keeps up stays in order. Otherwise, a burst of its own requests could pass over one until it expires.
+    pub(super) fn order_of_lane(&self, oldest: Instant) -> Order {
+        let keeps_up = |now| oldest + self.patience / KEEPING_UP_PARTS > now;
+        match self.order {
+            Order::NewestFirst if self.last_arrival.is_some_and(keeps_up) => Order::OldestFirst,
+            order => order,
+        }
     }
 
     /// `is_begun`: whether this is a further call of a request.
@@ -130,6 +145,7 @@ impl Overload {
         let Some((_, last_loss)) = self.last_loss else {
             return;
         };
+        self.last_arrival = Some(now);
         let is_due = self.review.is_none_or(|at| at <= now);
         let streak = if self.has_streak(now) {
             self.tally.streak

@@ -287,6 +287,20 @@ fn a_full_queue_admits_another_key_and_gives_it_every_second_place() {
 }
 
 #[test]
+fn a_key_that_keeps_up_stays_in_order_beside_a_flood() {
+    let mut bench = Bench::new();
+    let [flood, other] = ["flood", "other"].map(|name| Origin::client(Some(name)));
+    for step in 0..60 {
+        bench.now += Duration::from_millis(100);
+        bench.queue.remove_expired(bench.now);
+        bench.push([100 + step; 10], flood);
+        bench.take(1);
+    }
+    bench.push([1, 2, 3], other);
+    assert_eq!(bench.take(5), [1, 2, 3, 159, 159]);
+}
+
+#[test]
 fn a_request_that_cannot_run_blocks_no_other() {
     let mut bench = Bench::new();
     bench.push([1, 2], Origin::default());

@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 use super::{Entry, TargetId, Targets};
 
-/// A demand is refreshed at all nodes only if at most this number have it. Each of the others learns the age of the requests
-/// with its next batch.
+/// A demand is refreshed at all nodes only if at most this number have it. Each of the others learns the age and the keys of
+/// the requests with its next batch.
 const MAX_REFRESHED: usize = 16;
 /// Number of targets at which each waiting batch competes with those of other upstreams. The other targets only report
 /// the places for which none waits, so that nothing has to be withdrawn from them.
@@ -65,6 +65,8 @@ pub(super) struct Demands {
     outdated: Vec<TargetId>,
     /// [`Need::has_only_jobs`] of the last need. `None` if it had no requests.
     last_kind: Option<bool>,
+    /// [`Need::group`] of the last need.
+    last_group: Option<NonZeroU32>,
     /// When all of `asked` last got a demand, and its [`Need::waited`].
     refreshed: Option<(Instant, Duration)>,
     has_doubts: bool,
@@ -166,9 +168,9 @@ impl<T: Clone> Targets<T> {
         let demands = &mut self.demands;
         let kind = (need.requests > 0).then_some(need.has_only_jobs);
         let seems_older = |(at, waited): (Instant, Duration)| waited + (now - at) > need.waited + tolerance;
-        let needs_refresh = !need.needs_turns
-            && demands.asked.len() <= MAX_REFRESHED
-            && demands.refreshed.is_some_and(seems_older);
+        let has_wrong_age = !need.needs_turns && demands.refreshed.is_some_and(seems_older);
+        let has_other_keys = std::mem::replace(&mut demands.last_group, need.group) != need.group;
+        let needs_refresh = (has_wrong_age || has_other_keys) && demands.asked.len() <= MAX_REFRESHED;
         if std::mem::replace(&mut demands.last_kind, kind) != kind || needs_refresh {
             demands.refreshed = Some((now, need.waited));
             demands.outdated.extend(&demands.asked);
