@@ -16,6 +16,11 @@ use crate::target::Target;
 const AGE_TOLERANCE_PARTS: u32 = 8;
 
 impl Dispatcher {
+    /// Returns whether requests wait here until a node has a place for them.
+    pub fn has_shared_places(&self) -> bool {
+        self.state.lock().targets.has_shared()
+    }
+
     /// Records the free places that a target has reported.
     pub(crate) fn set_room(&self, id: TargetId, room: Room) {
         self.update(|state, _, _| state.targets.set_room(id, room));

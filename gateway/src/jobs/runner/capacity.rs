@@ -61,6 +61,7 @@ fn of_revision(router: &Router, route: &Route, others: OtherRunners) -> Option<C
             .and_then(|jobs| jobs.parallel)
             .map(|most| most as usize),
         has_connections: route.has_connections(),
+        has_shared_places: stages.len() == 1 && first.has_shared_places(),
         may_repeat: !route.has_at_most_once_stage(),
         runners: 1 + others.gateways,
         claimed_by_others: others.jobs,

@@ -42,6 +42,8 @@ pub(super) struct Capacity {
     pub(super) queue: usize,
     pub(super) parallel: Option<usize>,
     pub(super) has_connections: bool,
+    /// Whether jobs wait at the gateway until a replica is free, so that clients overtake them on the whole route.
+    pub(super) has_shared_places: bool,
     /// If false, the end of this gateway would fail the jobs that it has claimed ahead.
     pub(super) may_repeat: bool,
     /// This gateway, and the others that have jobs of the route.
@@ -255,8 +257,9 @@ impl Pace {
     /// Returns how many short jobs of all gateways should wait in front of busy replicas.
     fn waiting_jobs(&self, capacity: &Capacity, now: Instant) -> usize {
         let memory = CLIENT_MEMORY.max(self.mean * CLIENT_MEMORY_ATTEMPTS);
-        if !capacity.has_connections && !is_within(self.last_client, memory, now) {
-            // A second round hides the way to the gateway and back, but takes the credits that a client would need.
+        let delays_clients = !capacity.has_shared_places && is_within(self.last_client, memory, now);
+        if !capacity.has_connections && !delays_clients {
+            // A second round hides the way to the gateway and back. At a node, it takes the credits that a client would need.
             capacity.slots
         } else if capacity.later_batch > 1 {
             // Jobs reach a later stage one by one, too late to fill the batch of a client.
@@ -307,6 +310,7 @@ mod tests {
             queue: 1024,
             parallel: None,
             has_connections: false,
+            has_shared_places: false,
             may_repeat: true,
             runners: 1,
             claimed_by_others: 0,
@@ -382,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_batch_waits_only_if_the_route_has_no_clients() {
+    fn a_second_batch_waits_only_if_it_delays_no_client() {
         let now = Instant::now();
         let mut pace = after_jobs_of(100, now);
         let starts = |pace: &Pace| {
@@ -392,6 +396,11 @@ mod tests {
         assert_eq!(starts(&pace), [64, 64, 32, 32, 0]);
         pace.record_responses(1, now);
         assert_eq!(starts(&pace), [32, 32, 0, 0, 0]);
+        let shared = Capacity {
+            has_shared_places: true,
+            ..capacity(1, 32)
+        };
+        assert_eq!(pace.decide(&shared, lines(99, 32), now).start.lines, 32);
     }
 
     #[test]
@@ -484,6 +493,7 @@ mod tests {
                 runners: 1 + below(3),
                 claimed_by_others: below(30),
                 is_saturated: below(3) == 0,
+                has_shared_places: below(2) == 0,
                 ..capacity(1 + below(5), 1 + below(5))
             };
             let [ready, running] = [(); 2].map(|()| Counts {
