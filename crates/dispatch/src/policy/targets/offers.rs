@@ -59,7 +59,7 @@ impl<T: Clone> Targets<T> {
     /// Picks the first target with an idle worker, or the only target. As for batches, one that waits for a trial
     /// comes first, then the local one, and then one that fills a batch.
     ///
-    /// `only_completes`: whether the part must fit into a credit that earlier parts already use.
+    /// `only_completes`: whether the part must fit into a batch that earlier parts have begun.
     pub(crate) fn pick_for_part(&self, only_completes: bool) -> Option<PartTarget> {
         let check = |id| {
             let entry = self.entries.get(&id)?;
@@ -127,20 +127,23 @@ impl<T: Clone> Targets<T> {
 impl<T> Entry<T> {
     /// Returns how many requests the target may get in parts. Only whole batches use the credits for prefetching.
     fn room_for_part(&self, only_completes: bool) -> usize {
-        // Whole batches take earlier parts along. Further parts would only split them.
-        let has_whole_batches = only_completes && !self.batch_sizes.is_empty();
-        if has_whole_batches || self.parts.was_returned || self.paused_until.is_some() {
+        if self.parts.was_returned || self.paused_until.is_some() {
             return 0;
         }
         let room = match self.room() {
             Some(_) if self.load().credits == 0 => 0,
+            // A node with shared places reports the rest of its batch, whichever upstream has begun it.
+            Some(room) if only_completes && self.is_room_known() => return room % self.batch_size,
             Some(room) => room.min(self.batch_size),
             None => self.unused_by_own_batches(),
         };
-        if only_completes {
+        if !only_completes {
+            room
+        } else if self.batch_sizes.is_empty() {
             room.min(self.parts.batches * self.batch_size - self.parts.requests)
         } else {
-            room
+            // Whole batches take earlier parts along. Further parts would only split them.
+            0
         }
     }
 }

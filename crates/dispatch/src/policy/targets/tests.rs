@@ -163,6 +163,28 @@ fn an_inviting_target_gets_one_part_before_the_local_one() {
 }
 
 #[test]
+fn a_throttled_upstream_completes_the_batch_of_another_but_begins_none() {
+    let mut targets = Targets::new(4);
+    let shared = Window {
+        offer: Some(mosec_wire::Offer::Open),
+        is_shared: true,
+        ..window(4, 4)
+    };
+    targets.set(A, (), false, shared);
+    targets.update_offer(A, "a", crate::dispatcher::tests::KEY);
+    targets.start_batch(A, 4);
+    let rooms = [0, 3, 4, 7].map(|requests| {
+        let room = Room {
+            requests: Some(requests),
+            ..Room::default()
+        };
+        targets.set_room(A, room);
+        targets.pick_for_part(true).map(|it| it.room)
+    });
+    assert_eq!(rooms, [None, Some(3), None, Some(3)]);
+}
+
+#[test]
 fn a_reported_idle_replica_is_preferred_until_the_next_batch() {
     let mut targets = targets([(A, 1, 9, 0), (B, 1, 9, 0), (C, 1, 9, 0)]);
     targets.report_idle(B);
