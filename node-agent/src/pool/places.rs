@@ -117,7 +117,7 @@ impl Pool {
             .collect()
     }
 
-    /// Removes the jobs whose place has gone to a batch of only clients.
+    /// Removes the jobs that have lost their place to a batch of only clients.
     pub(super) fn remove_displaced_jobs(&self, state: &mut State) -> Vec<QueuedRequest> {
         let has_jobs = state.queue.len() > state.queue.clients();
         if !has_jobs || self.room_of_workers(state) > 0 {
