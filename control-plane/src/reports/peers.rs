@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
-use mosec_types::peers::{Peers, Pressure, Speed, Tally};
+use mosec_types::peers::{Peers, Pressure, Speed, StrictTally, Tally};
 use mosec_types::recent::Recent;
 use mosec_types::{NodeId, StageKey};
 
@@ -22,7 +22,7 @@ pub(crate) struct PeerReports {
 #[derive(Default)]
 struct Stage {
     total: Tally,
-    strict_total: Tally,
+    strict_total: StrictTally,
     pressure: Pressure,
     nodes: BTreeMap<NodeId, Report>,
 }
@@ -32,7 +32,7 @@ struct Report {
     expires: Instant,
     /// The totals of the stage after this report.
     total: Tally,
-    strict_total: Tally,
+    strict_total: StrictTally,
 }
 
 impl PeerReports {
@@ -50,8 +50,9 @@ impl PeerReports {
         let stage = self.stages.entry(key).or_default();
         let last = stage.nodes.get(node);
         let tally = last.map_or_else(Tally::default, |last| stage.total.since(last.total));
-        let strict_tally =
-            last.map_or_else(Tally::default, |last| stage.strict_total.since(last.strict_total));
+        let strict_tally = last.map_or_else(StrictTally::default, |last| {
+            stage.strict_total.since(last.strict_total)
+        });
         stage.total += peers.tally;
         stage.strict_total += peers.strict_tally;
         stage.nodes.insert(
@@ -63,7 +64,7 @@ impl PeerReports {
                 strict_total: stage.strict_total,
             },
         );
-        if peers.can_take_over && peers.rate == 0.0 && tally.total() == 0 && strict_tally.total() == 0 {
+        if peers.can_take_over && peers.rate == 0.0 && tally.total() == 0 && strict_tally.all.total() == 0 {
             return None;
         }
         let others = stage
@@ -71,12 +72,14 @@ impl PeerReports {
             .iter()
             .filter(|(id, it)| now < it.expires && *id != node);
         let others = others.map(|(_, it)| &it.peers);
+        let has_other_offer = others.clone().any(|it| it.can_take_over);
         Some(Peers {
             tally,
             strict_tally,
+            has_other_offer,
             pressure: stage.pressure,
             // A node withdraws its own offer first, so that two nodes never leave their requests to each other.
-            can_take_over: !peers.can_take_over && others.clone().any(|it| it.can_take_over),
+            can_take_over: !peers.can_take_over && has_other_offer,
             is_restarting: others.clone().any(|it| it.is_restarting),
             rate: others.clone().map(|it| it.rate).sum(),
             speed: Speed::of_fastest(others.filter_map(|it| it.speed)),
@@ -145,14 +148,18 @@ mod tests {
             };
             let own = Peers {
                 tally,
-                strict_tally: tally,
+                strict_tally: StrictTally {
+                    all: tally,
+                    reference: tally,
+                },
                 can_take_over,
                 rate: 1.0,
                 ..Peers::default()
             };
             let now = start + Duration::from_secs(second);
             let others = reports.exchange(&node_id(node), key, own, now).unwrap();
-            assert_eq!(others.strict_tally, others.tally);
+            let StrictTally { all, reference } = others.strict_tally;
+            assert_eq!([all, reference], [others.tally; 2]);
             assert_eq!(
                 (others.tally.successes, others.can_take_over),
                 expected,

@@ -1,66 +1,100 @@
 //! Follows one replica from a [suspicion](super::suspicion) to the end of its [probation](super::probation). Pure.
 
-use mosec_types::peers::Tally;
+use mosec_types::peers::{StrictTally, Tally};
 use tokio::time::Instant;
 
 use super::probation::Probation;
+use super::reference::Comparison;
 use super::suspicion::Suspicion;
 use super::{Attempt, Ejection, Fault};
 
-/// In its methods, `all` is the [strict tally](mosec_types::peers::Peers::strict_tally) of all replicas.
+/// The results of the replicas of a stage so far.
+#[derive(Clone, Copy)]
+pub(super) struct StageResults {
+    pub(super) everywhere: StrictTally,
+    /// The part of the reference that other nodes have reported. `None` unless one of them could take requests.
+    pub(super) other_nodes: Option<Tally>,
+}
+
 #[derive(Default)]
 pub(super) struct Flakiness {
-    /// The part of this replica in `all`.
-    counted: Tally,
+    /// The part of this replica in [`StageResults::everywhere`].
+    counted: StrictTally,
+    comparison: Comparison,
     suspicion: Suspicion,
     pub(super) probation: Option<Probation>,
 }
 
 impl Flakiness {
-    /// Returns the result to add to `all`, like the next two methods.
-    pub(super) fn record_success(&mut self, all: Tally, now: Instant) -> Tally {
-        self.suspicion.record(false, all.since(self.counted));
+    /// Returns the result to add to `stage`, like the next two methods.
+    pub(super) fn record_success(&mut self, stage: StageResults, now: Instant) -> StrictTally {
+        self.suspicion.record(
+            false,
+            stage.everywhere.since(self.counted).reference,
+            stage.other_nodes,
+        );
         if let Some(probation) = &mut self.probation {
             probation.record_success(now);
         }
-        self.counted += Tally::SUCCESS;
-        Tally::SUCCESS
+        self.count(Tally::SUCCESS, stage)
     }
 
     pub(super) fn record_failure(
         &mut self,
         attempt: &Attempt,
         fault: Fault,
-        all: Tally,
+        stage: StageResults,
         now: Instant,
-    ) -> Tally {
-        let others = all.since(self.counted);
-        self.suspicion.record(true, others);
+    ) -> StrictTally {
+        let others = stage.everywhere.since(self.counted);
+        self.suspicion.record(true, others.reference, stage.other_nodes);
+        // A probation has to see each bad input that moves to another replica.
         match &mut self.probation {
-            Some(probation) => probation.record_failure(attempt, fault, others, now),
-            None if self.suspicion.is_raised() => self.probation = Some(Probation::new(fault, others, now)),
+            Some(probation) => probation.record_failure(attempt, fault, others.all, now),
+            None if self.suspicion.is_raised() => {
+                self.probation = Some(Probation::new(fault, others.all, now));
+            }
             None => {}
         }
         match self.ejection() {
-            Some(_) => Tally::default(),
-            None => self.record_bad_input(),
+            Some(_) => StrictTally::default(),
+            None => self.count(Tally::FAILURE, stage),
         }
     }
 
     /// Records a failure that is no evidence against this replica.
-    pub(super) fn record_bad_input(&mut self) -> Tally {
-        self.counted += Tally::FAILURE;
-        Tally::FAILURE
+    pub(super) fn record_bad_input(&mut self, stage: StageResults) -> StrictTally {
+        self.count(Tally::FAILURE, stage)
+    }
+
+    fn count(&mut self, result: Tally, stage: StageResults) -> StrictTally {
+        let is_reference = self
+            .comparison
+            .record(result, stage.everywhere.since(self.counted).all);
+        let result = StrictTally {
+            all: result,
+            reference: if is_reference { result } else { Tally::default() },
+        };
+        self.counted += result;
+        result
     }
 
     /// `may_rest`: whether others can take the requests of the replica.
-    pub(super) fn review(&mut self, all: Tally, may_rest: bool, now: Instant) {
+    pub(super) fn review(&mut self, stage: StageResults, may_rest: bool, now: Instant) {
         let Some(probation) = &mut self.probation else {
             return;
         };
-        probation.review(all.since(self.counted), may_rest, now);
-        if probation.is_refuted() || probation.ejection.is_none() && self.suspicion.is_cleared() {
+        probation.review(stage.everywhere.since(self.counted).all, may_rest, now);
+        let is_refuted = probation.is_refuted();
+        let has_recovered = match probation.ejection {
+            Some(_) => is_refuted,
+            None => self.suspicion.is_cleared(),
+        };
+        if has_recovered {
             self.clear();
+        } else if is_refuted {
+            self.suspicion.lower();
+            self.probation = None;
         }
     }
 

@@ -11,6 +11,7 @@ mod failing_keys;
 mod flakiness;
 mod pace;
 mod probation;
+mod reference;
 mod suspicion;
 #[cfg(test)]
 mod tests;
@@ -21,13 +22,13 @@ use std::time::Duration;
 
 use mosec_dispatch::AffinityKey;
 use mosec_types::ReplicaId;
-use mosec_types::peers::{Peers, Pressure, Speed, Tally};
+use mosec_types::peers::{Peers, Pressure, Speed, StrictTally, Tally};
 use tokio::time::Instant;
 
 use self::detour::Detour;
 use self::doubt::Doubt;
 use self::failing_keys::FailingKeys;
-use self::flakiness::Flakiness;
+use self::flakiness::{Flakiness, StageResults};
 use self::pace::Pace;
 
 /// A replica is in doubt if bad inputs would cause its failures in a row with less than this probability.
@@ -126,8 +127,10 @@ pub(crate) struct Outliers {
     /// The part of this node since its last report.
     unreported: Tally,
     /// The same two for [`Peers::strict_tally`].
-    strict_tally: Tally,
-    strict_unreported: Tally,
+    strict_tally: StrictTally,
+    strict_unreported: StrictTally,
+    /// The part of other nodes in its reference.
+    remote_reference: Tally,
     /// The time of that report, and whether it offered to take over. `None` once the next one is requested.
     reported: Option<(Instant, bool)>,
     last_success: Option<Instant>,
@@ -247,22 +250,31 @@ impl Outliers {
 
     /// Records a result for [`flakiness`]. Failures in doubt are left out, so that one success ends an outage.
     fn record_strictly(&mut self, replica: ReplicaId, attempt: &Attempt, fault: Option<Fault>, now: Instant) {
+        let stage = self.stage_results();
         let Some(Record { flakiness, doubt, .. }) = self.replicas.get_mut(&replica) else {
             return;
         };
         let result = match (fault, doubt) {
-            (None, _) => flakiness.record_success(self.strict_tally, now),
+            (None, _) => flakiness.record_success(stage, now),
             (Some(_), Some(doubt)) if flakiness.ejection().is_none() => {
                 if doubt.ejection.is_some() {
                     flakiness.clear();
                 }
                 return;
             }
-            (Some(fault), _) => flakiness.record_failure(attempt, fault, self.strict_tally, now),
+            (Some(fault), _) => flakiness.record_failure(attempt, fault, stage, now),
         };
         self.is_calm &= fault.is_none() || flakiness.probation.is_none();
         self.strict_tally += result;
         self.strict_unreported += result;
+    }
+
+    fn stage_results(&self) -> StageResults {
+        let has_other_offer = self.peers.is_some_and(|(_, it)| it.has_other_offer);
+        StageResults {
+            everywhere: self.strict_tally,
+            other_nodes: has_other_offer.then_some(self.remote_reference),
+        }
     }
 
     fn record_success(&mut self, replica: ReplicaId, attempt: Attempt, now: Instant) {
@@ -298,6 +310,7 @@ impl Outliers {
 
     fn record_failure(&mut self, replica: ReplicaId, mut attempt: Attempt, fault: Fault, now: Instant) {
         let original = attempt;
+        let stage = self.stage_results();
         let has_neighbor = self
             .replicas
             .iter()
@@ -310,7 +323,7 @@ impl Outliers {
             if key.is_to_blame(record.last_success, now) {
                 // One is enough to show other nodes that a key fails here too.
                 self.unreported.failures = self.unreported.failures.max(1);
-                let result = record.flakiness.record_bad_input();
+                let result = record.flakiness.record_bad_input(stage);
                 self.strict_tally += result;
                 self.strict_unreported += result;
                 return;
@@ -414,11 +427,12 @@ impl Outliers {
         let has_steady =
             peers.can_take_over && !self.is_alone(now) || self.replicas.values().any(Record::is_steady);
         let is_overloaded = self.overloaded_until > Some(now);
+        let stage = self.stage_results();
         self.is_calm = true;
         let standing = |&(replica, _): &(ReplicaId, u32)| {
             let record = self.replicas.entry(replica).or_default();
             let may_rest = has_steady && !(is_overloaded && record.flakiness.is_useful());
-            record.flakiness.review(self.strict_tally, may_rest, now);
+            record.flakiness.review(stage, may_rest, now);
             if may_rest && let Some(standing) = record.standing_on_probation(now) {
                 self.is_calm = false;
                 return standing;
@@ -524,6 +538,7 @@ impl Outliers {
             is_restarting: self.is_restarting(),
             tally: take(&mut self.unreported),
             strict_tally: take(&mut self.strict_unreported),
+            has_other_offer: false,
             pressure: Pressure::default(),
             rate: self.rate,
             speed: Speed::of_fastest(self.speeds(now)),
@@ -538,12 +553,13 @@ impl Outliers {
             self.learn_inputs(peers.tally);
         }
         self.strict_tally += peers.strict_tally;
+        self.remote_reference += peers.strict_tally.reference;
         // The node then offers to take over again, because a replica elsewhere may fail all of its requests.
         let has_asked_in_vain = self.reported.is_some_and(|(_, offered)| !offered)
             && !peers.can_take_over
             && self.replicas.values().any(|it| it.flakiness.steps_aside());
         // Nodes of release 0.4 do not report what a probation needs.
-        let is_incomparable = peers.tally.successes > 0 && peers.strict_tally.total() == 0;
+        let is_incomparable = peers.tally.successes > 0 && peers.strict_tally.all.total() == 0;
         if has_asked_in_vain || is_incomparable {
             self.alone_until = Some(now + ALONE_TIME);
         }

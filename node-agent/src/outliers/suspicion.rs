@@ -13,11 +13,14 @@ const EXCESS: f64 = 0.1;
 const MIN_SHARE: f64 = 0.005;
 /// Without bad inputs, this takes three failures within about 20 batches.
 const RAISED_SCORE: f64 = 7.0;
+/// The score after a probation during which the others have failed too. They may be flaky as well, which shows only if all
+/// of them rest together. One more failure raises it again, unless the reference has failures too.
+const LOWERED_SCORE: f64 = 5.0;
 /// About 100 successes in a row clear this score.
 const MAX_SCORE: f64 = 10.0;
-/// Number of results of the others on which their share mainly depends.
-const MEMORY: f64 = 128.0;
-/// The weight that their failures keep with each result of this replica. They may have no new results for hours.
+/// Number of results on which a share mainly depends.
+pub(super) const MEMORY: f64 = 128.0;
+/// The weight that the failures of the others keep with each result of this replica. They may have no new results for hours.
 const KEPT: f64 = 2047.0 / 2048.0;
 
 /// Numbers of batches, in which older ones may weigh less.
@@ -39,28 +42,54 @@ impl Counts {
         self.total *= factor;
     }
 
+    /// Lets the older results weigh less, so that about this number remains.
+    pub(super) fn keep_latest(&mut self, results: f64) {
+        self.scale(results / self.total.max(results));
+    }
+
     pub(super) fn share(self) -> f64 {
         self.failures / self.total.max(1.0)
+    }
+}
+
+/// The recent results of some other replicas.
+#[derive(Default)]
+struct Baseline {
+    counts: Counts,
+    /// The results that are counted.
+    seen: Tally,
+}
+
+impl Baseline {
+    /// Returns their share of failures. `results`: all of theirs so far.
+    fn update(&mut self, results: Tally) -> f64 {
+        self.counts.failures *= KEPT;
+        self.counts.add(results.since(self.seen));
+        self.counts.keep_latest(MEMORY);
+        self.seen = results;
+        self.counts.share()
     }
 }
 
 #[derive(Default)]
 pub(super) struct Suspicion {
     score: f64,
-    others: Counts,
-    /// The results of the others that are counted.
-    seen: Tally,
+    others: Baseline,
+    other_nodes: Baseline,
 }
 
 impl Suspicion {
-    /// Records a result of the replica. `others`: all results of the other replicas so far.
-    pub(super) fn record(&mut self, has_failed: bool, others: Tally) {
-        self.others.failures *= KEPT;
-        self.others
-            .add(others.since(std::mem::replace(&mut self.seen, others)));
-        self.others.scale(MEMORY / self.others.total.max(MEMORY));
+    /// Records a result of the replica. The tallies have the results of the [reference](super::reference) so far: those of all
+    /// other replicas, and those on other nodes, if these could take requests.
+    ///
+    /// The better one counts, because all replicas of a node may fail for one cause, and that node may get most requests.
+    pub(super) fn record(&mut self, has_failed: bool, others: Tally, other_nodes: Option<Tally>) {
+        let mut share = self.others.update(others);
+        if let Some(other_nodes) = other_nodes {
+            share = share.min(self.other_nodes.update(other_nodes));
+        }
         if has_failed {
-            let expected = (MARGIN * self.others.share()).clamp(MIN_SHARE, 1.0);
+            let expected = (MARGIN * share).clamp(MIN_SHARE, 1.0);
             self.score = (self.score + (EXCESS * (1.0 - expected) / expected).ln_1p()).min(MAX_SCORE);
         } else {
             // This is close to the logarithm of `1 - EXCESS`.
@@ -74,6 +103,10 @@ impl Suspicion {
 
     pub(super) fn is_cleared(&self) -> bool {
         self.score <= 0.0
+    }
+
+    pub(super) fn lower(&mut self) {
+        self.score = self.score.min(LOWERED_SCORE);
     }
 
     pub(super) fn clear(&mut self) {

@@ -9,7 +9,7 @@ pub struct Peers {
     /// The batches since the previous message.
     pub tally: Tally,
     /// The same, but a batch has failed if any of its requests has failed or was refused. Empty from release 0.4.
-    pub strict_tally: Tally,
+    pub strict_tally: StrictTally,
     /// Whether one of the replicas would take the requests of another.
     pub can_take_over: bool,
     /// Whether one of the replicas restarts, and will then take the repeats of jobs.
@@ -18,7 +18,8 @@ pub struct Peers {
     pub rate: f64,
     /// `None` until a replica has been measured.
     pub speed: Option<Speed>,
-    /// Only in responses.
+    /// Whether another node offers to take over, even if this one does too. Only in responses, like the next field.
+    pub has_other_offer: bool,
     pub pressure: Pressure,
 }
 
@@ -74,6 +75,32 @@ impl std::ops::AddAssign for Tally {
     fn add_assign(&mut self, other: Self) {
         self.successes = self.successes.wrapping_add(other.successes);
         self.failures = self.failures.wrapping_add(other.failures);
+    }
+}
+
+/// The batches in [`Peers::strict_tally`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct StrictTally {
+    pub all: Tally,
+    /// Those of replicas that have not recently failed more often than the others.
+    pub reference: Tally,
+}
+
+impl StrictTally {
+    #[must_use]
+    pub fn since(self, earlier: Self) -> Self {
+        Self {
+            all: self.all.since(earlier.all),
+            reference: self.reference.since(earlier.reference),
+        }
+    }
+}
+
+impl std::ops::AddAssign for StrictTally {
+    #[inline]
+    fn add_assign(&mut self, other: Self) {
+        self.all += other.all;
+        self.reference += other.reference;
     }
 }
 

@@ -49,6 +49,35 @@ fn a_flaky_replica_is_avoided_and_named_until_it_recovers() {
     }
 }
 
+/// Prints the worst figures of all seeds with `--nocapture`.
+#[test]
+fn replicas_that_are_equally_flaky_do_not_hide_each_other() {
+    for (replicas, flaky, rate) in [(3, 2, 0.3), (3, 2, 0.15), (4, 2, 0.3), (4, 3, 0.3)] {
+        let (mut worst_share, mut latest) = (0.0_f64, 0_usize);
+        for seed in 0..SEEDS {
+            let mut stage = Stage::with_layout(seed, replicas, 1 + seed as usize % replicas);
+            stage.rate = 100.0;
+            stage.has_one_preference = true;
+            let mut rng = StdRng::seed_from_u64(!seed);
+            let mut respond = |replica| fails_if(replica < flaky && rng.random_bool(rate));
+            let runs = [(); 90].map(|()| stage.run(1, &mut respond));
+            let requests: u32 = runs[45..].iter().flat_map(|it| it.requests).sum();
+            let failures: u32 = runs[45..].iter().map(|it| it.failures).sum();
+            worst_share = worst_share.max(f64::from(failures) / f64::from(requests));
+            let named = runs
+                .iter()
+                .position(|it| !it.was_ejected[..flaky].contains(&false));
+            latest = latest.max(1 + named.expect("never named"));
+            assert!(runs.iter().all(|it| !it.was_ejected[flaky..].contains(&true)));
+        }
+        println!(
+            "{flaky} of {replicas} at {rate}: {:.2} % fail, named within {latest} s",
+            100.0 * worst_share
+        );
+        assert!(worst_share < 0.02, "{flaky} of {replicas} at {rate}");
+    }
+}
+
 #[test]
 fn a_flaky_replica_is_found_among_a_few_bad_inputs_and_restarted() {
     for seed in 0..SEEDS {
@@ -71,6 +100,21 @@ fn bad_inputs_leave_all_replicas_in_use() {
             assert_eq!(run.was_ejected, [false; 4], "{rate}");
             let is_even = run.requests[..3].iter().all(|&count| run.share(count) > 0.25);
             assert!(is_even || stage.prefers_first, "{rate} {run:?}");
+        }
+    }
+}
+
+#[test]
+fn bad_inputs_eject_no_replica_of_a_preferred_node() {
+    for rate in [0.05, 0.3] {
+        for seed in 0..SEEDS {
+            let mut stage = Stage::with_layout(seed, 4, 1 + seed as usize % 3);
+            (stage.rate, stage.prefers_first) = (100.0, true);
+            stage.has_one_preference = seed % 2 == 0;
+            let mut rng = StdRng::seed_from_u64(!seed);
+            let run = stage.run(90, |_| fails_if(rng.random_bool(rate)));
+            assert_eq!(run.was_ejected, [false; 4], "{rate}");
+            assert!(run.share(run.requests[0]) > 0.2, "{rate} {run:?}");
         }
     }
 }
@@ -200,9 +244,12 @@ fn a_replica_does_not_rest_for_nodes_whose_results_are_unknown() {
         let peers = Peers {
             tally: Tally::SUCCESS,
             strict_tally: if is_current {
-                Tally::SUCCESS
+                StrictTally {
+                    all: Tally::SUCCESS,
+                    reference: Tally::SUCCESS,
+                }
             } else {
-                Tally::default()
+                StrictTally::default()
             },
             can_take_over: true,
             ..Peers::default()

@@ -19,6 +19,8 @@ struct Stage {
     rate: f64,
     /// Whether upstreams use the first open node, as for parts and later stages.
     prefers_first: bool,
+    /// Whether that preference is only for node 0, as for a local node.
+    has_one_preference: bool,
     affinity: Option<AffinityKey>,
     times: [Duration; 4],
     has_leader: bool,
@@ -31,7 +33,7 @@ struct Node {
     heartbeat: Instant,
     report: Peers,
     unseen: Tally,
-    strict_unseen: Tally,
+    strict_unseen: StrictTally,
 }
 
 #[derive(Debug, Default)]
@@ -62,13 +64,14 @@ impl Stage {
             heartbeat: now + SECOND.mul_f64(rng.random()),
             report: Peers::default(),
             unseen: Tally::default(),
-            strict_unseen: Tally::default(),
+            strict_unseen: StrictTally::default(),
         });
         let mut stage = Self {
             nodes: nodes.collect(),
             now,
             rate: [10.0, 10.0, 30.0, 100.0][seed as usize % 4],
             prefers_first: rng.random(),
+            has_one_preference: false,
             rng,
             affinity: None,
             times: [Duration::from_millis(5); 4],
@@ -113,7 +116,8 @@ impl Stage {
             open.extend((access != Access::Closed).then_some((index, position, access)));
         }
         assert!(!open.is_empty(), "the stage is empty");
-        open[if self.prefers_first {
+        let is_preferred = self.prefers_first && (open[0].0 == 0 || !self.has_one_preference);
+        open[if is_preferred {
             0
         } else {
             self.rng.random_range(0..open.len())
@@ -140,6 +144,7 @@ impl Stage {
         let peers = Peers {
             tally: std::mem::take(&mut node.unseen),
             strict_tally: std::mem::take(&mut node.strict_unseen),
+            has_other_offer: others.clone().any(|it| it.can_take_over),
             pressure: Pressure::default(),
             can_take_over: !node.report.can_take_over && others.clone().any(|it| it.can_take_over),
             is_restarting: others.clone().any(|it| it.is_restarting),

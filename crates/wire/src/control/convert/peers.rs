@@ -1,7 +1,7 @@
 //! Conversions of the results that nodes compare.
 
 use mosec_types::StageKey;
-use mosec_types::peers::{Peers, Pressure, Speed, Tally};
+use mosec_types::peers::{Peers, Pressure, Speed, StrictTally, Tally};
 
 use crate::control::proto;
 
@@ -11,8 +11,11 @@ impl From<(StageKey, Peers)> for proto::StagePeers {
             stage: Some(stage.into()),
             successes: peers.tally.successes,
             failures: peers.tally.failures,
-            strict_successes: peers.strict_tally.successes,
-            strict_failures: peers.strict_tally.failures,
+            strict_successes: peers.strict_tally.all.successes,
+            strict_failures: peers.strict_tally.all.failures,
+            reference_successes: peers.strict_tally.reference.successes,
+            reference_failures: peers.strict_tally.reference.failures,
+            has_other_offer: peers.has_other_offer,
             queued: peers.pressure.queued,
             expired: peers.pressure.expired,
             can_take_over: peers.can_take_over,
@@ -39,10 +42,17 @@ impl proto::StagePeers {
         } = self;
         let peers = Peers {
             tally: Tally { successes, failures },
-            strict_tally: Tally {
-                successes: self.strict_successes,
-                failures: self.strict_failures,
+            strict_tally: StrictTally {
+                all: Tally {
+                    successes: self.strict_successes,
+                    failures: self.strict_failures,
+                },
+                reference: Tally {
+                    successes: self.reference_successes,
+                    failures: self.reference_failures,
+                },
             },
+            has_other_offer: self.has_other_offer,
             pressure: Pressure { queued, expired },
             can_take_over: self.can_take_over,
             is_restarting: self.is_restarting,
