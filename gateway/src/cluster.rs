@@ -23,11 +23,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::Config;
-use crate::jobs;
 use crate::listen::port::Ports;
 use crate::metrics::port::MetricsPort;
 use crate::server::Gateway;
 use crate::shared::Shared;
+use crate::{jobs, keys};
 
 /// Time between reports to the control plane, which uses them to evaluate rollouts and to show the state of
 /// gateways and nodes.
@@ -131,6 +131,8 @@ impl Service {
         tasks.spawn(stop_tasks.clone().run_until_cancelled_owned(find_address));
         let operators = jobs::serve_operators(self.gateway.shared.clone(), self.control.clone());
         tasks.spawn(stop_tasks.clone().run_until_cancelled_owned(operators));
+        let help = keys::help_other_gateways(self.gateway.shared.clone(), self.control.clone());
+        tasks.spawn(stop_tasks.clone().run_until_cancelled_owned(help));
         tasks.spawn(report_periodically(
             self.control.clone(),
             metrics_port,
@@ -175,6 +177,7 @@ async fn report_periodically(
     let send_report = async |is_last| {
         let linked = outages.linked().borrow().clone();
         let reported_at = tokio::time::Instant::now();
+        let (key_uses, waiting_keys) = shared.keys.sample_uses();
         let report = GatewayReport {
             run: &run,
             counts: &request_counts(),
@@ -182,7 +185,8 @@ async fn report_periodically(
             unreachable: &outages.list(MAX_UNREACHABLE),
             linked: Some(&linked),
             ends: is_last,
-            key_uses: &shared.keys.sample_uses(),
+            key_uses: &key_uses,
+            waiting_keys: &waiting_keys,
             metrics_address: metrics_port.address(),
             metrics_use_tls: metrics_port.uses_tls,
             load: &LoadReport {
@@ -223,6 +227,7 @@ async fn report_periodically(
                 tokio::time::sleep(REPORT_DELAY).await;
             }
             () = gates.report_due.notified() => tokio::time::sleep(REPORT_DELAY).await,
+            () = shared.keys.report_due() => {}
             // Starts and rollouts wait for the links to their nodes.
             Ok(()) = linked.changed() => tokio::time::sleep(REPORT_DELAY).await,
             () = stop.cancelled() => break,

@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use hyper::Method;
-use mosec_tests::{Client, Cluster, Options, Response, assert_contains, eventually, services, wait_until};
+use mosec_tests::{
+    Client, Cluster, Options, Response, assert_contains, eventually, service_manifest, services, wait_until,
+};
 use tokio::task::JoinSet;
 
 /// Rate of the overloaded key, per second.
@@ -134,6 +136,57 @@ async fn keys_protect_a_script_and_survive_a_restore() -> anyhow::Result<()> {
     );
     cluster.run_mosectl(&["deploy", &script, "--keys", "none"])?;
     wait_for_status(&cluster, "unknown", 200, TIMEOUT).await?;
+    cluster.clean_up();
+    Ok(())
+}
+
+/// Sends the requests at once, and returns how many of them get 429.
+async fn count_limited(client: &Client, key: &str, requests: usize) -> anyhow::Result<usize> {
+    let mut responses = JoinSet::new();
+    for _ in 0..requests {
+        let (client, key) = (client.clone(), key.to_owned());
+        responses.spawn(async move { post(&client, &key).await });
+    }
+    let mut limited = 0;
+    for response in responses.join_all().await {
+        let response = response?;
+        anyhow::ensure!(matches!(response.status, 200 | 429), "{response:?}");
+        limited += usize::from(response.status == 429);
+    }
+    Ok(limited)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_limits_of_a_key_follow_its_client_from_gateway_to_gateway() -> anyhow::Result<()> {
+    let cluster = Cluster::start(Options::minimal().with_gateways(3)).await?;
+    let stage = r#"{name: model, worker: "timed:Remote", args: {millis: 1500}}"#;
+    let settings = format!("keys: required\nstages:\n  - {stage}\n");
+    cluster.deploy(&service_manifest("inference", &settings))?;
+    let by_rate = create_key(&cluster, "--name by-rate --rate 12/s")?;
+    let by_parallel = create_key(&cluster, "--name by-parallel --parallel 9")?;
+    for gateway in 0..3 {
+        let client = cluster.client(gateway);
+        client
+            .wait_for_metrics(&["\nmosec_gateway_key_shares 3\n"])
+            .await?;
+    }
+    wait_for_status(&cluster, &by_parallel, 200, TIMEOUT).await?;
+
+    // A busy machine may not move a share in time, so one tour of the gateways without a rejection is enough.
+    let count_limited_in_tour = async |key: &str| {
+        let mut limited = 0;
+        for gateway in 0..3 {
+            limited += count_limited(&cluster.client(gateway), key, 9).await?;
+        }
+        anyhow::Ok(limited)
+    };
+    for key in [&by_rate, &by_parallel] {
+        eventually("no request of a tour gets 429", 2 * TIMEOUT, || async {
+            (count_limited_in_tour(key).await.unwrap() == 0).then_some(())
+        })
+        .await?;
+    }
+    assert!(count_limited(&cluster.client(0), &by_parallel, 30).await? > 0);
     cluster.clean_up();
     Ok(())
 }

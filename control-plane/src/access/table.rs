@@ -78,6 +78,7 @@ const TABLE: &[(&str, &str, AllowedCallers, Commands)] = &[
     (CONTROL, "RemoveNode", Only(ADMINS), &["node remove"]),
     (CONTROL, "Plan", Only(DEPLOYERS), &["plan"]),
     (CONTROL, "ReportTraffic", Only(GATEWAYS), NO_COMMANDS),
+    (CONTROL, "NextWaitingKeys", Only(GATEWAYS), NO_COMMANDS),
     (CONTROL, "PutBundle", Only(DEPLOYERS), &["deploy"]),
     (CONTROL, "HasBundle", Only(DEPLOYERS), &["deploy"]),
     // Used by agents that run the code, and by members that lack it.
@@ -307,7 +308,8 @@ mod tests {
                     _ if call == "GetSecrets" => role == Agent,
                     ControlPlane => true,
                     Gateway => {
-                        ["ReportTraffic", "NextJobTask"].contains(&call) || server_calls.contains(&call)
+                        ["ReportTraffic", "NextWaitingKeys", "NextJobTask"].contains(&call)
+                            || server_calls.contains(&call)
                     }
                     Agent => server_calls.contains(&call) || agent_calls.contains(&call),
                     Viewer => viewer_calls.contains(&call),
@@ -315,6 +317,7 @@ mod tests {
                     Admin => {
                         let report_calls = [
                             "ReportTraffic",
+                            "NextWaitingKeys",
                             "NextJobTask",
                             "ReportHistory",
                             "ReportAuthorities",

@@ -13,7 +13,7 @@ pub(crate) mod logs;
 mod pipelines;
 mod read_timeout;
 mod refusal;
-mod reports;
+pub(crate) mod reports;
 mod secrets;
 mod service;
 mod spec;
@@ -32,6 +32,7 @@ use tonic::Status;
 use self::cluster::members::MissingBundles;
 use self::jobs::JobTasks;
 use self::logs::relay::Relay;
+use self::reports::waiting_keys::WaitingKeys;
 use self::watch::cache::WatchCache;
 use crate::access::cert_issuer::CertificateIssuer;
 use crate::access::revocation::Revocations;
@@ -66,6 +67,7 @@ pub(crate) struct Api {
     /// Open requests for worker logs.
     pub(crate) relay: Relay,
     pub(crate) job_tasks: JobTasks,
+    pub(crate) waiting_keys: WaitingKeys,
     pub(crate) metrics: Metrics,
     /// Cancelled at shutdown to end all streams.
     pub(crate) shutdown: CancellationToken,

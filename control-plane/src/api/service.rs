@@ -80,6 +80,7 @@ service! {
         rekey_secrets(RekeySecretsRequest) = secrets::keys::rekey;
 
         next_job_task(NextJobTaskRequest) = jobs::next_task;
+        next_waiting_keys(NextWaitingKeysRequest) = reports::waiting_keys::next;
     }
     // As above, but `limited.rs` first checks the request of a limited deployer, and then filters its response.
     on_leader_in_scope {

@@ -84,13 +84,20 @@ impl KeyReports {
 }
 
 /// Returns the share of one gateway. Those that need more than the `equal` share get what the others do not need of theirs.
-fn grant(own: LimitUse, others: impl Iterator<Item = LimitUse>, equal: u32) -> u32 {
-    // Half as much again lets a demand grow between two reports.
-    let lack = |it: LimitUse| match it.demand > equal {
-        true => u64::from(it.demand) * 3 / 2 - u64::from(equal),
-        false => 0,
+fn grant(own: LimitUse, others: impl Iterator<Item = LimitUse> + Clone, equal: u32) -> u32 {
+    // Up to half as much again, as far as the limit has room, lets each demand grow between two reports.
+    let demands = others.clone().chain([own]).map(|it| u64::from(it.demand));
+    let whole = u64::from(WHOLE);
+    let all_demand = demands.sum::<u64>().clamp((whole * 2).div_ceil(3), whole);
+    let wanted = |it: LimitUse| u64::from(it.demand) * whole / all_demand;
+    let lack = |it: LimitUse| {
+        if it.demand > equal {
+            wanted(it) - u64::from(equal)
+        } else {
+            0
+        }
     };
-    let surplus = |it: LimitUse| u64::from(equal.saturating_sub(it.demand));
+    let surplus = |it: LimitUse| u64::from(equal).saturating_sub(wanted(it));
     let (mut all_lack, mut all_surplus, mut free) = (lack(own), surplus(own), WHOLE);
     for other in others {
         all_lack += lack(other);
@@ -169,7 +176,7 @@ mod tests {
             ([100, 0, 0, 0], [100, 0, 0, 0]),
             ([100, 100, 0, 0], [50, 50, 0, 0]),
             ([100, 10, 25, 0], [65, 10, 25, 0]),
-            ([50, 0, 0, 25], [75, 0, 0, 25]),
+            ([48, 0, 16, 16], [60, 0, 20, 20]),
             ([25, 10, 0, 0], [25; 4]),
             ([100, 30, 90, 50], [25; 4]),
         ] {

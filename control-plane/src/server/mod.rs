@@ -35,6 +35,7 @@ use crate::api::cluster::targets::Discovery;
 use crate::api::credentials::join::MAX_JOINS;
 use crate::api::jobs::JobTasks;
 use crate::api::logs::relay::Relay;
+use crate::api::reports::waiting_keys::WaitingKeys;
 use crate::api::watch::cache::WatchCache;
 use crate::backup;
 use crate::bundles::Bundles;
@@ -252,6 +253,7 @@ impl ControlPlane {
             bundles: bundles.clone(),
             relay: Relay::default(),
             job_tasks: JobTasks::default(),
+            waiting_keys: WaitingKeys::default(),
             metrics: metrics.clone(),
             shutdown: shutdown.clone(),
         };

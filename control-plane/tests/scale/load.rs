@@ -112,6 +112,7 @@ pub(crate) async fn report_as_gateway(
             ends: false,
             load: &load,
             key_uses: &Vec::new(),
+            waiting_keys: &[],
             metrics_address: None,
             metrics_use_tls: false,
         };

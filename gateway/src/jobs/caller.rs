@@ -47,7 +47,10 @@ impl Caller {
     }
 
     /// Applies the limits of the key, if there is one.
-    pub(super) fn admit(&self, shared: &Shared) -> Result<Option<KeyPermit>, Rejection> {
-        self.0.as_ref().ok().map(|key| shared.keys.start(key)).transpose()
+    pub(super) async fn admit(&self, shared: &Shared) -> Result<Option<KeyPermit>, Rejection> {
+        match &self.0 {
+            Ok(key) => shared.keys.start(key).await.map(Some),
+            Err(_) => Ok(None),
+        }
     }
 }

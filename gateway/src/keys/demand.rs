@@ -2,48 +2,60 @@
 
 use std::time::Duration;
 
+use mosec_types::Rate;
 use mosec_types::key_use::{Limits, WHOLE};
 
-/// A shorter time has too few requests for a rate. Reports ahead of their interval repeat the last demand.
-const MIN_INTERVAL: Duration = Duration::from_millis(500);
-/// A demand outlasts the pauses of a client, because a share needs some seconds to return.
+/// A demand outlasts the pauses of a client, so that its next requests need not wait for their share.
 const HALF_LIFE: Duration = Duration::from_secs(2);
 
 /// The requests between two samples.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct Requests {
-    /// Includes those that have exceeded the rate.
-    pub(super) arrivals: u32,
+    pub(super) started: u32,
     pub(super) most_in_flight: u32,
-    pub(super) has_exceeded_parallel: bool,
+    pub(super) has_exceeded: Limits<bool>,
 }
 
-/// The highest recent demand, as a share of each limit.
+/// The recent needs of a key, as shares of its limits.
 #[derive(Debug, Default)]
 pub(super) struct Demand {
     pub(super) requests: Requests,
+    /// The need at the last sample.
+    pub(super) need: Limits<u32>,
+    /// The highest recent need.
+    pub(super) peak: Limits<u32>,
+    /// Started requests per period of the rate, as an exponential average over one period. If a client moves, this falls at one
+    /// gateway as fast as it rises at the other.
+    per_period: f64,
     sampled: Duration,
-    peak: Limits<u32>,
 }
 
 impl Demand {
-    /// Returns the demand. `measure` converts the requests of an interval into shares.
-    pub(super) fn sample(
-        &mut self,
-        now: Duration,
-        measure: impl FnOnce(Requests, Duration) -> Limits<u32>,
-    ) -> Limits<u32> {
-        let interval = now.saturating_sub(self.sampled);
-        if interval >= MIN_INTERVAL {
-            let latest = measure(std::mem::take(&mut self.requests), interval);
-            let decay = (-interval.div_duration_f64(HALF_LIFE)).exp2();
-            let next = |peak: u32, latest: u32| latest.min(WHOLE).max((f64::from(peak) * decay) as u32);
-            self.peak = Limits {
-                rate: next(self.peak.rate, latest.rate),
-                parallel: next(self.peak.parallel, latest.parallel),
-            };
-            self.sampled = now;
+    /// Updates the needs. `current`: the shares for the requests that are open, waiting, or not yet regained.
+    pub(super) fn sample(&mut self, current: Limits<u32>, rate: Option<Rate>, now: Duration) {
+        let interval = now.saturating_sub(self.sampled).max(Duration::from_nanos(1));
+        self.sampled = now;
+        let requests = std::mem::take(&mut self.requests);
+        self.need = current;
+        if let Some(rate) = rate {
+            let periods = interval.div_duration_f64(rate.period());
+            let weight = -(-periods).exp_m1();
+            self.per_period += weight * (f64::from(requests.started) / periods - self.per_period);
+            let share = self.per_period / f64::from(rate.requests().get()) * f64::from(WHOLE);
+            self.need.rate = current.rate.max(share as u32).min(WHOLE);
         }
-        self.peak
+        if requests.has_exceeded.rate {
+            self.need.rate = WHOLE;
+        }
+        if requests.has_exceeded.parallel {
+            self.need.parallel = WHOLE;
+        }
+
+        let decay = (-interval.div_duration_f64(HALF_LIFE)).exp2();
+        let next = |peak: u32, need: u32| need.max((f64::from(peak) * decay) as u32);
+        self.peak = Limits {
+            rate: next(self.peak.rate, self.need.rate),
+            parallel: next(self.peak.parallel, self.need.parallel),
+        };
     }
 }

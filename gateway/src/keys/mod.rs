@@ -1,6 +1,7 @@
 //! Checks the API keys of requests, and enforces their limits. Routes without keys and models never call it.
 
 mod demand;
+mod exchange;
 mod limit;
 mod list;
 mod subprotocol;
@@ -14,13 +15,14 @@ use arc_swap::ArcSwap;
 use hyper::HeaderMap;
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
 use mosec_telemetry::{Counters, Gauges, MetricsRegistry, now_unix_ms};
-use mosec_types::key_use::{KeyShares, KeyUses};
 use mosec_types::{ApiKey, ErrorCode, KeyHash, KeySet, PipelineName, Rate};
 use mosec_wire::tls::hash_api_key;
 use parking_lot::Mutex;
 use prometheus::{IntCounter, IntGauge};
 use tokio::time::Instant;
 
+use self::exchange::Exchange;
+pub(crate) use self::exchange::help_other_gateways;
 use self::limit::{Exceeded, Share, Usage};
 pub use self::list::{KeyListError, parse_key_list};
 use crate::access_log;
@@ -41,6 +43,7 @@ pub(crate) struct Keys {
     table: ArcSwap<Table>,
     /// Start of the times in [`Usage`].
     started: Instant,
+    exchange: Exchange,
     requests: Counters,
     in_flight: Gauges,
     gateways: IntGauge,
@@ -181,6 +184,7 @@ impl Keys {
         Ok(Self {
             table: ArcSwap::default(),
             started: Instant::now(),
+            exchange: Exchange::default(),
             requests: registry.counters(
                 "mosec_gateway_key_requests_total",
                 "Requests by the name of their API key. `result` is accepted, expired, key_scope, key_rate_limit or key_parallel_limit.",
@@ -227,29 +231,6 @@ impl Keys {
             }));
         }
         self.gateways.set(gateways.get().into());
-    }
-
-    /// Returns the use of the limits, for the leader.
-    pub(crate) fn sample_uses(&self) -> KeyUses {
-        let table = self.table.load();
-        let uses = table.entries.values().filter_map(|known| {
-            let mut usage = known.state.usage.lock();
-            let limits = usage.sample(&known.share, self.started.elapsed())?;
-            Some((known.key.name.clone(), limits))
-        });
-        uses.collect()
-    }
-
-    /// Applies the leader's response to the report that began at `reported_at`.
-    pub(crate) fn set_shares(&self, shares: KeyShares, reported_at: Instant) {
-        let shares: HashMap<_, _> = shares.into_iter().collect();
-        let reported_at = reported_at.saturating_duration_since(self.started);
-        for known in self.table.load().entries.values() {
-            if let Some(&granted) = shares.get(&known.key.name) {
-                let mut usage = known.state.usage.lock();
-                usage.set_grants(&known.share, granted, reported_at, self.started.elapsed());
-            }
-        }
     }
 
     fn new_state(&self, key: &ApiKey) -> Arc<KeyState> {
@@ -314,13 +295,21 @@ impl Keys {
         Ok(known.clone())
     }
 
-    /// Applies the limits of a key to a new request.
-    pub(crate) fn start(&self, known: &KnownKey) -> Result<KeyPermit, Rejection> {
+    /// Applies the limits of a key to a new request. It may wait a moment for the unused shares of other gateways.
+    pub(crate) async fn start(&self, known: &KnownKey) -> Result<KeyPermit, Rejection> {
         let KnownKey { key, share, state } = known;
-        let started = {
+        let decided = {
             // The clock is read after locking, so that the times of a key never decrease.
             let mut usage = state.usage.lock();
-            usage.start(share, self.started.elapsed())
+            let now = self.started.elapsed();
+            match usage.wait_until(share, now, now) {
+                Some(_) => None,
+                None => Some(usage.start(share, now)),
+            }
+        };
+        let started = match decided {
+            Some(started) => started,
+            None => Box::pin(self.wait_for_share(known)).await,
         };
         match started {
             Ok(()) => {

@@ -44,7 +44,7 @@ pub(crate) async fn admit(shared: &Shared, request: &mut Inbound) -> Result<Admi
         shared.failure_log.write_denied_origin(origin);
     }
     if route.requires_key
-        && let Err(rejection) = check_key(shared, &route, request)
+        && let Err(rejection) = check_key(shared, &route, request).await
     {
         return Err(Box::pin(key_rejection::respond(&route, id, rejection, request)).await);
     }
@@ -75,7 +75,7 @@ pub(crate) async fn admit(shared: &Shared, request: &mut Inbound) -> Result<Admi
 }
 
 /// Checks the API key of a request, and adds it to the origin.
-fn check_key(shared: &Shared, route: &Route, request: &mut Inbound) -> Result<(), Rejection> {
+async fn check_key(shared: &Shared, route: &Route, request: &mut Inbound) -> Result<(), Rejection> {
     let key = match &request.origin.job {
         Some(job) => shared.keys.find_stored(&job.owner, Some(&route.pipeline.name))?,
         None => shared.keys.take_from(&mut request.head.headers)?,
@@ -83,7 +83,7 @@ fn check_key(shared: &Shared, route: &Route, request: &mut Inbound) -> Result<()
     key.check_scope(&route.pipeline.name)?;
     // The limits have applied to the submission of a job.
     if request.origin.job.is_none() {
-        request.permits.key = Some(shared.keys.start(&key)?);
+        request.permits.key = Some(shared.keys.start(&key).await?);
     }
     request.origin.key = Some(key);
     Ok(())

@@ -2,3 +2,4 @@
 
 pub(crate) mod heartbeat;
 pub(crate) mod traffic;
+pub(crate) mod waiting_keys;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use mosec_types::feature::Feature;
+use mosec_types::key::MAX_KEYS;
 use mosec_types::reach::MAX_UNREACHABLE;
 use mosec_types::traffic::Counts;
 use mosec_types::{Revision, Unreachable};
@@ -81,8 +82,14 @@ pub(crate) async fn report(
                 .keys
                 .exchange(&message.gateway, uses, gateways, Instant::now())
         });
+        let shares = shares.unwrap_or_default();
+        let waiting = message.key_uses.iter().flat_map(|uses| &uses.waiting);
+        let waiting = Vec::from_iter(waiting.take(MAX_KEYS).cloned());
+        if !waiting.is_empty() && !shares.is_empty() {
+            api.waiting_keys.send_replace(waiting);
+        }
         return Ok(Response::new(proto::TrafficAck {
-            key_shares: shares.into_iter().flatten().map(Into::into).collect(),
+            key_shares: shares.into_iter().map(Into::into).collect(),
             unready: unready_stages(api),
             other_clients: others.into_iter().flatten().map(Into::into).collect(),
         }));

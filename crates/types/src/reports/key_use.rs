@@ -17,12 +17,21 @@ pub struct Limits<T> {
     pub parallel: T,
 }
 
+impl<T: Copy> Limits<T> {
+    pub fn both(value: T) -> Self {
+        Self {
+            rate: value,
+            parallel: value,
+        }
+    }
+}
+
 /// The use of one limit at one gateway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LimitUse {
-    /// The share that recent requests have needed, including rejected ones.
+    /// The share that recent requests have needed, including waiting and rejected ones.
     pub demand: u32,
-    /// The share that other gateways must not get: the current one, or more while earlier requests still use it.
+    /// The share that other gateways must not get: the current one, or more while earlier requests are open or not regained.
     pub held: u32,
 }
 

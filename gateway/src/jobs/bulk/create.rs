@@ -34,7 +34,7 @@ struct Settings {
 }
 
 pub(super) async fn create(call: &Call<'_>, request: &mut Inbound) -> Reply {
-    let _permit = call.caller.admit(call.shared)?;
+    let _permit = call.caller.admit(call.shared).await?;
     let body = read_early(call.shared, request, MAX_BODY_BYTES).await?;
     let settings: Settings = serde_json::from_str(&mosec_files::text::decode_lossy(&body))
         .map_err(|error| Refusal::Invalid(format!("cannot read the JSON of the batch: {error}")))?;

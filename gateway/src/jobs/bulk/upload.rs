@@ -40,7 +40,7 @@ pub(super) async fn receive(call: &Call<'_>, request: &mut Inbound) -> Reply {
     }
     call.caller.may_upload(shared)?;
     let _permits = (
-        call.caller.admit(shared)?,
+        call.caller.admit(shared).await?,
         shared
             .clients
             .admit_upload(request.origin.peer, &request.head.headers)?,

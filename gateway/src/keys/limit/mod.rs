@@ -2,7 +2,10 @@
 //!
 //! Each gateway enforces its share of the limits, without asking the others. This is an equal share, unless the leader has
 //! recently granted another (ADR 26). The rate is a token bucket in the form of the generic cell rate algorithm
-//! (ITU-T I.371), whose state is the time at which the bucket is full. A grant changes the speed of the bucket's clock.
+//! (ITU-T I.371), whose state is the time at which the bucket is full. A grant changes the size of the bucket, and the speed
+//! of its clock.
+//!
+//! A request that exceeds the share, but not the whole limit, waits a moment for a larger grant.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -10,12 +13,16 @@ use std::time::Duration;
 use mosec_types::key_use::{LimitUse, Limits, WHOLE, equal_share};
 use mosec_types::{ApiKey, Rate};
 
-use super::demand::{Demand, Requests};
+use super::demand::Demand;
 
 /// Validity of a share above the equal one. It outlasts one lost report.
 const LARGER_SHARE_TIME: Duration = Duration::from_secs(3);
 /// Validity of a smaller share. It outlasts the larger ones that the leader grants in the 3 s until it misses this gateway.
 const SMALLER_SHARE_TIME: Duration = Duration::from_secs(7);
+/// Time for which requests wait for a larger share. A share moves within about five reports ahead of their interval.
+const MAX_WAIT: Duration = Duration::from_millis(400);
+/// A key counts as beyond its limits for this long after a rejection.
+const REJECTION_MEMORY: Duration = Duration::from_secs(1);
 
 /// The limits of a key, and the number of gateways that share them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,11 +32,11 @@ pub(super) struct Share {
     gateways: u32,
 }
 
-/// A share that replaces the equal one for some seconds.
+/// Shares that replace the equal ones for some seconds.
 #[derive(Debug, Clone, Copy)]
 struct Grant {
-    share: u32,
-    end: Duration,
+    shares: Limits<u32>,
+    reported_at: Duration,
 }
 
 /// Numbers of requests are rounded up, and are at least 1, so that every gateway accepts some.
@@ -48,48 +55,32 @@ impl Share {
     }
 
     /// Returns the speed of the bucket's clock.
-    fn speed(&self, grant: Grant) -> f64 {
-        f64::from(grant.share) * f64::from(self.gateways) / f64::from(WHOLE)
+    fn speed(&self, granted: u32) -> f64 {
+        f64::from(granted) * f64::from(self.gateways) / f64::from(WHOLE)
+    }
+
+    /// Returns the part of a limit that a share allows. `None` is the equal share.
+    fn part_of(&self, limit: NonZeroU32, granted: Option<u32>) -> u32 {
+        let part = match granted {
+            None => limit.get().div_ceil(self.gateways),
+            Some(share) => (u64::from(limit.get()) * u64::from(share)).div_ceil(WHOLE.into()) as u32,
+        };
+        part.max(1)
     }
 
     /// Returns the time in which an empty bucket fills, on its own clock.
-    ///
-    /// A grant moves only the requests of one second, because a gateway whose bucket shrinks loses what it has saved.
-    fn bucket_size(&self, rate: Rate, grant: Option<Grant>) -> Duration {
-        let (requests, period) = (rate.requests().get(), u128::from(rate.period().as_secs()));
-        let (gateways, whole) = (u128::from(self.gateways), u128::from(WHOLE));
-        let size = grant.map_or(requests.div_ceil(self.gateways), |grant| {
-            let parts = (period - 1) * whole + u128::from(grant.share) * gateways;
-            (u128::from(requests) * parts).div_ceil(period * whole * gateways) as u32
-        });
-        self.interval(rate) * size.max(1)
+    fn bucket_size(&self, rate: Rate, granted: Option<u32>) -> Duration {
+        self.interval(rate) * self.part_of(rate.requests(), granted)
     }
+}
 
-    fn max_in_flight(&self, grant: Option<Grant>) -> Option<u32> {
-        let limit = self.parallel?.get();
-        let most = grant.map_or(limit.div_ceil(self.gateways), |grant| {
-            (u64::from(limit) * u64::from(grant.share)).div_ceil(WHOLE.into()) as u32
-        });
-        Some(most.max(1))
+/// Returns the smallest share of a limit that allows this number of requests.
+fn share_for(requests: u32, limit: NonZeroU32) -> u32 {
+    if requests <= 1 {
+        return 0;
     }
-
-    /// Returns the smallest share that allows this number of parallel requests.
-    fn needed_for(&self, in_flight: u32) -> u32 {
-        match self.parallel {
-            Some(limit) if in_flight > 1 => {
-                let too_small = u64::from(in_flight - 1) * u64::from(WHOLE) / u64::from(limit.get());
-                (too_small + 1).min(WHOLE.into()) as u32
-            }
-            _ => 0,
-        }
-    }
-
-    /// Returns the share of the rate that the `arrivals` of an interval need, or that fills the bucket in one second.
-    fn needed_rate(&self, arrivals: u32, interval: Duration, until_full: Duration) -> u32 {
-        let Some(rate) = self.rate else { return 0 };
-        let speed = f64::from(arrivals) * self.interval(rate).div_duration_f64(interval);
-        (speed.max(until_full.as_secs_f64()) * f64::from(equal_share(self.gateways))) as u32
-    }
+    let too_small = u64::from(requests - 1) * u64::from(WHOLE) / u64::from(limit.get());
+    (too_small + 1).min(WHOLE.into()) as u32
 }
 
 /// The limit that a request would exceed.
@@ -106,37 +97,73 @@ pub(super) struct Usage {
     until_full: Duration,
     updated: Duration,
     in_flight: u32,
-    grants: Limits<Option<Grant>>,
+    /// Number of requests that wait for a larger share.
+    pub(super) waiting: u32,
+    /// When a request has exceeded the share. Cleared once the leader grants what the key needs, which it never does for a key
+    /// beyond its limits. Only the first requests of such a key therefore wait.
+    short_since: Option<Duration>,
+    last_rejection: Option<Duration>,
+    grant: Option<Grant>,
     demand: Demand,
 }
 
 impl Usage {
+    /// Returns until when a request should wait for a larger share. Without a result, [`Self::start`] decides.
+    pub(super) fn wait_until(&mut self, share: &Share, arrived: Duration, now: Duration) -> Option<Duration> {
+        self.advance(share, now);
+        if self.check(share, self.granted()).is_ok() {
+            return None;
+        }
+        let short_since = *self.short_since.get_or_insert(now);
+        let until = short_since.min(arrived) + MAX_WAIT;
+        let whole = Some(Limits::both(WHOLE));
+        (now < until && self.check(share, whole).is_ok()).then_some(until)
+    }
+
     /// Starts a request. A rejected request uses nothing, so that clients that retry too early still get their rate.
     pub(super) fn start(&mut self, share: &Share, now: Duration) -> Result<(), Exceeded> {
         self.advance(share, now);
+        let result = self.check(share, self.granted());
         let requests = &mut self.demand.requests;
-        if share
-            .max_in_flight(self.grants.parallel)
-            .is_some_and(|most| self.in_flight >= most)
-        {
-            requests.has_exceeded_parallel = true;
-            return Err(Exceeded::Parallel);
-        }
-        if let Some(rate) = share.rate {
-            requests.arrivals = requests.arrivals.saturating_add(1);
-            let until_full = self.until_full + share.interval(rate);
-            let wait = until_full.saturating_sub(share.bucket_size(rate, self.grants.rate));
-            if !wait.is_zero() {
-                // A smaller share ends soon, because this request counts as demand.
-                let speed = self.grants.rate.map(|it| share.speed(it)).filter(|&it| it > 1.0);
-                let retry_after = speed.map_or(wait, |speed| wait.div_f64(speed));
-                return Err(Exceeded::Rate { retry_after });
+        if let Err(exceeded) = result {
+            match exceeded {
+                Exceeded::Rate { .. } => requests.has_exceeded.rate = true,
+                Exceeded::Parallel => requests.has_exceeded.parallel = true,
             }
-            self.until_full = until_full;
+            self.last_rejection = Some(now);
+            return result;
+        }
+        requests.started = requests.started.saturating_add(1);
+        if let Some(rate) = share.rate {
+            self.until_full += share.interval(rate);
         }
         self.in_flight += 1;
         requests.most_in_flight = requests.most_in_flight.max(self.in_flight);
         Ok(())
+    }
+
+    /// Returns whether these shares allow another request. `None` is the equal ones.
+    fn check(&self, share: &Share, granted: Option<Limits<u32>>) -> Result<(), Exceeded> {
+        if let Some(limit) = share.parallel
+            && self.in_flight >= share.part_of(limit, granted.map(|it| it.parallel))
+        {
+            return Err(Exceeded::Parallel);
+        }
+        let Some(rate) = share.rate else { return Ok(()) };
+        let granted = granted.map(|it| it.rate);
+        let until_full = self.until_full + share.interval(rate);
+        let wait = until_full.saturating_sub(share.bucket_size(rate, granted));
+        if wait.is_zero() {
+            return Ok(());
+        }
+        // A smaller share ends soon, because this request counts as demand.
+        let speed = granted.map(|it| share.speed(it)).filter(|&it| it > 1.0);
+        let retry_after = speed.map_or(wait, |speed| wait.div_f64(speed));
+        Err(Exceeded::Rate { retry_after })
+    }
+
+    fn granted(&self) -> Option<Limits<u32>> {
+        self.grant.map(|it| it.shares)
     }
 
     /// Ends a request that has started.
@@ -147,28 +174,63 @@ impl Usage {
     /// Returns the use of the limits, or `None` if the key has no demand and equal shares.
     pub(super) fn sample(&mut self, share: &Share, now: Duration) -> Option<Limits<LimitUse>> {
         self.advance(share, now);
-        let demand = self.demand.sample(now, |requests: Requests, interval| Limits {
-            rate: share.needed_rate(requests.arrivals, interval, self.until_full),
-            parallel: match requests.has_exceeded_parallel {
-                true => WHOLE,
-                false => share.needed_for(requests.most_in_flight.max(self.in_flight)),
-            },
-        });
-        let equal = equal_share(share.gateways);
-        let limit = |demand, grant: Option<Grant>, in_use: u32| LimitUse {
-            demand,
-            held: grant.map_or(equal, |it| it.share).max(in_use),
+        let in_flight = self
+            .demand
+            .requests
+            .most_in_flight
+            .max(self.in_flight + self.waiting);
+        let need = Limits {
+            rate: self.share_of_bucket(share, self.waiting),
+            parallel: share.parallel.map_or(0, |limit| share_for(in_flight, limit)),
         };
-        let rate = limit(demand.rate, self.grants.rate, 0);
-        let parallel = limit(
-            demand.parallel,
-            self.grants.parallel,
-            share.needed_for(self.in_flight),
-        );
-        ([rate, parallel] != [limit(0, None, 0); 2]).then_some(Limits { rate, parallel })
+        self.demand.sample(need, share.rate, now);
+
+        let equal = equal_share(share.gateways);
+        let Demand { need, peak, .. } = self.demand;
+        let demand = |need: u32, peak: u32| {
+            if self.waiting == 0 || need == 0 {
+                return peak;
+            }
+            // The need may still grow, and further requests should not have to wait again.
+            peak.max(equal).max(2 * need).min(WHOLE)
+        };
+        let granted = self.granted().unwrap_or(Limits::both(equal));
+        let open = share.parallel.map_or(0, |limit| share_for(self.in_flight, limit));
+        let rate = LimitUse {
+            demand: demand(need.rate, peak.rate),
+            held: granted.rate.max(self.share_of_bucket(share, 0)),
+        };
+        let parallel = LimitUse {
+            demand: demand(need.parallel, peak.parallel),
+            held: granted.parallel.max(open),
+        };
+        let uses = Limits { rate, parallel };
+        let unused = LimitUse {
+            demand: 0,
+            held: equal,
+        };
+        if uses == Limits::both(unused) {
+            self.short_since = None;
+            return None;
+        }
+        Some(uses)
+    }
+
+    /// Returns the share of the rate for the requests that the bucket has not yet regained, and for `further` ones.
+    fn share_of_bucket(&self, share: &Share, further: u32) -> u32 {
+        let Some(rate) = share.rate else { return 0 };
+        let used = self.until_full.div_duration_f64(share.interval(rate)).ceil() as u32;
+        share_for(used.saturating_add(further), rate.requests())
+    }
+
+    /// Lets the next sample show only the need since the last one.
+    pub(super) fn forget_earlier_needs(&mut self) {
+        self.demand.peak = Limits::default();
     }
 
     /// Applies the leader's shares. Their validity begins with the report, because the response may have been delayed.
+    ///
+    /// A bucket that grows gains requests, because gateways hold their shares until they have regained the used ones.
     pub(super) fn set_grants(
         &mut self,
         share: &Share,
@@ -177,47 +239,56 @@ impl Usage {
         now: Duration,
     ) {
         self.advance(share, now);
-        let equal = equal_share(share.gateways);
-        let grant = |share: u32| {
-            let time = if share > equal {
-                LARGER_SHARE_TIME
-            } else {
-                SMALLER_SHARE_TIME
-            };
-            let end = reported_at + time;
-            (share != equal && now < end).then_some(Grant { share, end })
-        };
-        self.set_rate_grant(share, grant(granted.rate));
-        self.grants.parallel = grant(granted.parallel);
-    }
-
-    /// The bucket keeps the requests that it has, as far as they fit. It gains none, because another gateway may have used them.
-    fn set_rate_grant(&mut self, share: &Share, grant: Option<Grant>) {
-        let previous = std::mem::replace(&mut self.grants.rate, grant);
-        if let Some(rate) = share.rate {
-            let [old_size, new_size] = [previous, grant].map(|it| share.bucket_size(rate, it));
-            self.until_full = (self.until_full + new_size).saturating_sub(old_size);
+        self.grant = Some(Grant {
+            shares: granted,
+            reported_at,
+        });
+        let need = self.demand.need;
+        let is_met = need.rate <= granted.rate && need.parallel <= granted.parallel;
+        let is_beyond_limits = self.last_rejection.is_some_and(|at| now < at + REJECTION_MEMORY);
+        if is_met && !is_beyond_limits {
+            self.short_since = None;
         }
     }
 
-    /// Fills the bucket, and ends expired grants.
+    /// Fills the bucket, and ends the shares that have expired.
     fn advance(&mut self, share: &Share, now: Duration) {
-        if let Some(grant) = self.grants.rate {
-            let elapsed = self.elapse(now.min(grant.end));
-            self.until_full = self
-                .until_full
-                .saturating_sub(elapsed.mul_f64(share.speed(grant)));
-            if now >= grant.end {
-                self.set_rate_grant(share, None);
+        if let Some(Grant { shares, reported_at }) = self.grant
+            && now >= reported_at + LARGER_SHARE_TIME
+        {
+            self.refill(share, reported_at + LARGER_SHARE_TIME);
+            let equal = equal_share(share.gateways);
+            let shares = Limits {
+                rate: shares.rate.min(equal),
+                parallel: shares.parallel.min(equal),
+            };
+            self.grant = Some(Grant { shares, reported_at });
+            if now >= reported_at + SMALLER_SHARE_TIME {
+                self.refill(share, reported_at + SMALLER_SHARE_TIME);
+                self.end_grant(share, shares);
             }
         }
-        let elapsed = self.elapse(now);
-        self.until_full = self.until_full.saturating_sub(elapsed);
-        self.grants.parallel.take_if(|grant| now >= grant.end);
+        self.refill(share, now);
     }
 
-    fn elapse(&mut self, until: Duration) -> Duration {
-        until.saturating_sub(std::mem::replace(&mut self.updated, until))
+    /// The bucket gains no requests, because another gateway may have used them. That gateway therefore owes none.
+    fn end_grant(&mut self, share: &Share, shares: Limits<u32>) {
+        self.grant = None;
+        if let Some(rate) = share.rate {
+            let saved = share
+                .bucket_size(rate, Some(shares.rate))
+                .saturating_sub(self.until_full);
+            self.until_full = share.bucket_size(rate, None).saturating_sub(saved);
+        }
+    }
+
+    fn refill(&mut self, share: &Share, until: Duration) {
+        let mut elapsed = until.saturating_sub(self.updated);
+        self.updated += elapsed;
+        if let Some(granted) = self.granted() {
+            elapsed = elapsed.mul_f64(share.speed(granted.rate));
+        }
+        self.until_full = self.until_full.saturating_sub(elapsed);
     }
 }
 

@@ -30,13 +30,6 @@ fn a_request_beyond_the_parallel_limit_does_not_use_the_rate() {
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn both(share: u32) -> Limits<u32> {
-    Limits {
-        rate: share,
-        parallel: share,
-    }
-}
-
 /// Starts requests until one is rejected, and returns their number.
 fn fill(usage: &mut Usage, share: &Share, now: Duration) -> usize {
     (0..).take_while(|_| usage.start(share, now).is_ok()).count()
@@ -46,27 +39,31 @@ fn fill(usage: &mut Usage, share: &Share, now: Duration) -> usize {
 fn a_granted_rate_applies_until_it_expires() {
     let accepted = |granted| {
         let (share, mut usage) = (share(Some("30/s"), 0, 3), Usage::default());
-        usage.set_grants(&share, both(granted), Duration::ZERO, Duration::ZERO);
+        usage.set_grants(&share, Limits::both(granted), Duration::ZERO, Duration::ZERO);
         [0, 2, 4, 6, 9].map(|seconds| fill(&mut usage, &share, SECOND * seconds))
     };
-    assert_eq!(accepted(WHOLE), [10, 30, 10, 10, 10]);
+    assert_eq!(accepted(WHOLE), [30, 30, 10, 10, 10]);
     assert_eq!(accepted(0), [1, 0, 0, 0, 10]);
 }
 
 #[test]
-fn a_gateway_that_gives_up_its_rate_keeps_the_saved_requests_of_a_long_period() {
-    let (share, mut usage) = (share(Some("600/min"), 0, 2), Usage::default());
-    usage.set_grants(&share, both(0), Duration::ZERO, Duration::ZERO);
-    assert_eq!(fill(&mut usage, &share, SECOND), 295);
+fn the_whole_burst_of_a_long_period_moves_and_is_not_repeated_without_a_leader() {
+    let share = share(Some("600/min"), 0, 2);
+    for (granted, burst) in [(WHOLE, 600), (0, 1)] {
+        let mut usage = Usage::default();
+        usage.set_grants(&share, Limits::both(granted), Duration::ZERO, Duration::ZERO);
+        assert_eq!(fill(&mut usage, &share, Duration::ZERO), burst);
+        assert_eq!(fill(&mut usage, &share, SMALLER_SHARE_TIME + SECOND), 5);
+    }
 }
 
 #[test]
 fn open_requests_hold_their_share_after_their_grant() {
     let (share, mut usage) = (share(None, 10, 2), Usage::default());
     assert_eq!(usage.sample(&share, SECOND), None);
-    usage.set_grants(&share, both(WHOLE), SECOND, SECOND);
+    usage.set_grants(&share, Limits::both(WHOLE), SECOND, SECOND);
     assert_eq!(fill(&mut usage, &share, SECOND), 10);
-    usage.set_grants(&share, both(0), SECOND, SECOND);
+    usage.set_grants(&share, Limits::both(0), SECOND, SECOND);
     (0..7).for_each(|_| usage.end());
     let LimitUse { demand, held } = usage.sample(&share, 2 * SECOND).unwrap().parallel;
     assert_eq!((demand, held), (WHOLE, WHOLE / 5 + 1));
@@ -76,16 +73,81 @@ fn open_requests_hold_their_share_after_their_grant() {
 }
 
 #[test]
-fn the_demand_includes_rejected_requests_and_fades() {
-    let (share, mut usage) = (share(Some("100/s"), 0, 4), Usage::default());
-    let accepted = (0..80).filter(|_| usage.start(&share, Duration::ZERO).is_ok());
-    assert_eq!(accepted.count(), 25);
-    let demands = [1, 1, 3, 60].map(|seconds| Some(usage.sample(&share, SECOND * seconds)?.rate.demand));
-    assert_eq!(demands, [Some(800_000), Some(800_000), Some(400_000), None]);
+fn used_requests_hold_their_share_until_the_bucket_has_regained_them() {
+    let (share, mut usage) = (share(Some("40/s"), 0, 4), Usage::default());
+    usage.set_grants(&share, Limits::both(WHOLE), Duration::ZERO, Duration::ZERO);
+    assert_eq!(fill(&mut usage, &share, Duration::ZERO), 40);
+    usage.set_grants(&share, Limits::both(WHOLE / 2), Duration::ZERO, Duration::ZERO);
+    let held = [0, 1, 2, 3].map(|halves| usage.sample(&share, SECOND * halves / 2).unwrap().rate.held / 1000);
+    assert_eq!(held, [975, 725, 500, 500]);
+}
+
+#[test]
+fn the_demand_after_a_rejection_fades_unless_it_is_forgotten() {
+    for (is_forgotten, expected) in [(false, 50), (true, 2)] {
+        let (share, mut usage) = (share(Some("100/s"), 0, 4), Usage::default());
+        let percent =
+            |usage: &mut Usage, seconds| Some(usage.sample(&share, SECOND * seconds)?.rate.demand / 10_000);
+        assert_eq!(fill(&mut usage, &share, Duration::ZERO), 25);
+        assert_eq!(percent(&mut usage, 1), Some(100));
+        if is_forgotten {
+            usage.forget_earlier_needs();
+        }
+        assert_eq!(percent(&mut usage, 3), Some(expected));
+        assert_eq!(percent(&mut usage, 60), None);
+    }
+}
+
+#[test]
+fn a_request_waits_only_if_a_larger_share_would_allow_it() {
+    for (gateways, granted, waits) in [
+        (1, WHOLE, false),
+        (2, WHOLE, false),
+        (2, WHOLE / 2, true),
+        (2, 0, true),
+    ] {
+        for share in [share(Some("10/s"), 0, gateways), share(None, 10, gateways)] {
+            let mut usage = Usage::default();
+            usage.set_grants(&share, Limits::both(granted), SECOND, SECOND);
+            assert_eq!(usage.wait_until(&share, SECOND, SECOND), None, "it may start");
+            fill(&mut usage, &share, SECOND);
+            let until = usage.wait_until(&share, SECOND, SECOND);
+            assert_eq!(
+                until,
+                waits.then_some(SECOND + MAX_WAIT),
+                "{share:?} with {granted}"
+            );
+        }
+    }
+}
+
+#[test]
+fn further_requests_wait_only_after_the_leader_has_granted_what_the_key_needs() {
+    let (share, mut usage) = (share(None, 10, 2), Usage::default());
+    (0..5).for_each(|_| usage.start(&share, SECOND).unwrap());
+    assert!(usage.wait_until(&share, SECOND, SECOND).is_some());
+    usage.waiting = 1;
+    assert_eq!(usage.sample(&share, SECOND).unwrap().parallel.demand, WHOLE);
+    for (seconds, granted, waits) in [(2, 5, false), (2, 6, false), (4, 5, false), (6, 7, true)] {
+        let now = SECOND * seconds;
+        usage.set_grants(&share, Limits::both(granted * WHOLE / 10), now, now);
+        // This ends with a rejection, after which the next grant is too early.
+        fill(&mut usage, &share, now);
+        assert_eq!(
+            usage.wait_until(&share, now, now).is_some(),
+            waits,
+            "{granted} at {seconds}"
+        );
+        assert_eq!(
+            usage.wait_until(&share, SECOND, now),
+            None,
+            "it has waited long enough"
+        );
+    }
 }
 
 proptest! {
-    /// The whole limit moves between the gateways at random times.
+    /// The whole limit moves between the gateways at random times. As from the leader, each gets only what no other holds.
     #[test]
     fn moving_shares_keep_the_rate(
         rate in 1u32..40,
@@ -99,8 +161,11 @@ proptest! {
         for (pause, weights, gateway) in steps {
             millis += pause;
             let (now, sum) = (Duration::from_millis(millis), weights[..usages.len()].iter().sum::<u32>());
-            for (usage, weight) in usages.iter_mut().zip(weights) {
-                usage.set_grants(&share, both(WHOLE * weight / sum.max(1)), now, now);
+            for (index, weight) in weights[..usages.len()].iter().enumerate() {
+                let held = |usage: &mut Usage| usage.sample(&share, now).map_or(equal_share(gateways), |it| it.rate.held);
+                let held = Vec::from_iter(usages.iter_mut().map(held));
+                let free = WHOLE.saturating_sub(held.iter().sum::<u32>() - held[index]);
+                usages[index].set_grants(&share, Limits::both(free.min(WHOLE * weight / sum.max(1))), now, now);
             }
             let count = fill(&mut usages[(gateway % gateways) as usize], &share, now);
             accepted.extend(std::iter::repeat_n(millis, count));

@@ -5,7 +5,7 @@ use mosec_types::key_use::{KeyShares, KeyUses};
 use mosec_types::load::LoadReport;
 use mosec_types::reach::Transport;
 use mosec_types::traffic::Counts;
-use mosec_types::{NodeId, Revision, StageKey, Unreachable};
+use mosec_types::{KeyName, NodeId, Revision, StageKey, Unreachable};
 
 use crate::control::client::{ControlClient, ControlError};
 use crate::control::proto;
@@ -27,6 +27,8 @@ pub struct GatewayReport<'a> {
     pub ends: bool,
     pub load: &'a LoadReport,
     pub key_uses: &'a KeyUses,
+    /// The keys whose requests wait for a larger share of their limits.
+    pub waiting_keys: &'a [KeyName],
     /// Address (`host:port`) at which the gateway serves its metrics.
     pub metrics_address: Option<&'a str>,
     pub metrics_use_tls: bool,
@@ -81,6 +83,7 @@ impl ControlClient {
             load: Some(report.load.into()),
             key_uses: Some(proto::KeyUses {
                 keys: report.key_uses.iter().map(Into::into).collect(),
+                waiting: report.waiting_keys.iter().map(ToString::to_string).collect(),
             }),
             features: Feature::names_of_build(),
             metrics_address: report.metrics_address.map(str::to_owned),
@@ -100,5 +103,11 @@ impl ControlClient {
                 .collect(),
             key_shares: ack.key_shares.iter().filter_map(proto::KeyShare::parse).collect(),
         })
+    }
+
+    /// Waits a moment for the next [`GatewayReport::waiting_keys`] of any gateway.
+    pub async fn next_waiting_keys(&self) -> Result<Vec<KeyName>, ControlError> {
+        let names = self.call(proto::NextWaitingKeysRequest {}).await?.names;
+        Ok(names.iter().filter_map(|name| name.parse().ok()).collect())
     }
 }

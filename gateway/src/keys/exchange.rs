@@ -1,0 +1,131 @@
+//! Exchanges the use of the limits for shares with the leader, and lets requests wait for these (ADR 26).
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mosec_types::KeyName;
+use mosec_types::key_use::{KeyShares, KeyUses};
+use mosec_wire::control::{ControlClient, ControlError};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::limit::Exceeded;
+use super::{KeyState, Keys, KnownKey};
+use crate::shared::Shared;
+
+/// Delay of a report ahead of its interval, for each gateway of the cluster. The leader thus gets at most 200 per second.
+const REPORT_DELAY: Duration = Duration::from_millis(5);
+/// Members of 0.4.0 reject the call, and log each attempt.
+const REJECTED_PAUSE: Duration = Duration::from_secs(10);
+
+/// Connects waiting requests with the task that sends the reports.
+#[derive(Default)]
+pub(super) struct Exchange {
+    report_due: Notify,
+    /// Changes with each response of the leader.
+    responses: watch::Sender<()>,
+}
+
+/// Counts a request as waiting until it is dropped.
+struct Waiting<'a>(&'a KeyState);
+
+impl<'a> Waiting<'a> {
+    fn new(state: &'a KeyState) -> Self {
+        state.usage.lock().waiting += 1;
+        Self(state)
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.usage.lock().waiting -= 1;
+    }
+}
+
+impl Keys {
+    /// Starts a request as soon as the share of this gateway allows it, or rejects it if no larger share comes.
+    pub(super) async fn wait_for_share(&self, known: &KnownKey) -> Result<(), Exceeded> {
+        let arrived = self.started.elapsed();
+        let _waiting = Waiting::new(&known.state);
+        let mut responses = self.exchange.responses.subscribe();
+        loop {
+            let until = {
+                let mut usage = known.state.usage.lock();
+                let now = self.started.elapsed();
+                match usage.wait_until(&known.share, arrived, now) {
+                    Some(until) => until,
+                    None => return usage.start(&known.share, now),
+                }
+            };
+            self.exchange.report_due.notify_one();
+            // The next round decides in both cases.
+            let _ = timeout_at(self.started + until, responses.changed()).await;
+        }
+    }
+
+    /// Returns when a report should be sent ahead of its interval, because requests wait at some gateway.
+    pub(crate) async fn report_due(&self) {
+        self.exchange.report_due.notified().await;
+        sleep(REPORT_DELAY * self.gateway_count()).await;
+    }
+
+    /// Returns the use of the limits, and the keys whose requests wait for a larger share.
+    pub(crate) fn sample_uses(&self) -> (KeyUses, Vec<KeyName>) {
+        let mut uses = KeyUses::new();
+        let mut waiting = Vec::new();
+        for known in self.table.load().entries.values() {
+            let mut usage = known.state.usage.lock();
+            if let Some(limits) = usage.sample(&known.share, self.started.elapsed()) {
+                uses.push((known.key.name.clone(), limits));
+            }
+            if usage.waiting > 0 {
+                waiting.push(known.key.name.clone());
+            }
+        }
+        (uses, waiting)
+    }
+
+    /// Applies the leader's response to the report that began at `reported_at`.
+    pub(crate) fn set_shares(&self, shares: KeyShares, reported_at: Instant) {
+        let shares: HashMap<_, _> = shares.into_iter().collect();
+        let reported_at = reported_at.saturating_duration_since(self.started);
+        for known in self.table.load().entries.values() {
+            if let Some(&granted) = shares.get(&known.key.name) {
+                let mut usage = known.state.usage.lock();
+                usage.set_grants(&known.share, granted, reported_at, self.started.elapsed());
+            }
+        }
+        self.exchange.responses.send_replace(());
+    }
+
+    /// Tells the leader soon what these keys need now, instead of what they have needed lately.
+    fn offer_shares(&self, mut names: Vec<KeyName>) {
+        names.sort_unstable();
+        for known in self.table.load().entries.values() {
+            if names.binary_search(&known.key.name).is_ok() {
+                known.state.usage.lock().forget_earlier_needs();
+            }
+        }
+        self.exchange.report_due.notify_one();
+    }
+
+    fn gateway_count(&self) -> u32 {
+        self.table.load().source.gateways
+    }
+}
+
+/// Offers unused shares whenever requests wait at a gateway. Runs until it is dropped.
+pub(crate) async fn help_other_gateways(shared: Arc<Shared>, control: ControlClient) {
+    let keys = &shared.keys;
+    let mut responses = keys.exchange.responses.subscribe();
+    // A report follows each new topology, so its response is a good time to count the gateways again.
+    while responses.wait_for(|()| keys.gateway_count() > 1).await.is_ok() {
+        match control.next_waiting_keys().await {
+            Ok(names) if !names.is_empty() => keys.offer_shares(names),
+            Err(ControlError::Rejected { .. }) => sleep(REJECTED_PAUSE).await,
+            // The call has already waited.
+            Ok(_) | Err(ControlError::Unavailable { .. }) => {}
+        }
+    }
+}
