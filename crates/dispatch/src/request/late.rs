@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
+use std::time::Duration;
 
 use mosec_types::{ErrorCode, RequestId};
 use parking_lot::Mutex;
@@ -30,6 +31,12 @@ pub(crate) struct Wait {
     pub(crate) began: Instant,
     pub(crate) queued: Instant,
     pub(crate) left: Instant,
+}
+
+impl Wait {
+    pub(crate) fn age_at_start(self) -> Duration {
+        self.left - self.began
+    }
 }
 
 /// The queues that want to know whether a request is late.

@@ -427,6 +427,7 @@ impl<T: Queued> Queue<T> {
                 self.overload.record_loss(wait, now);
                 return false;
             }
+            self.overload.record_wait(wait);
             entry.first.request_mut().watch(self.late.0.clone(), wait);
         }
         self.overload.record_start(entry.is_begun);

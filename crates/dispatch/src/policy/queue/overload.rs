@@ -62,6 +62,11 @@ pub(super) struct Overload {
     review: Option<Instant>,
     /// Whether the batches are so long that a whole streak would cost too much in each trial.
     is_slow: bool,
+    /// The lowest age at which a request has started too late, if that was near the end of the patience.
+    late_age: Option<Duration>,
+    /// Whether a request of the trial has started at that age. If the trial waited for its loss, all replicas would by then run
+    /// requests that are too late.
+    has_trial_failed: bool,
     /// The patience at the start of an overload, until a request that was passed over is lost at about this age.
     unconfirmed: Option<Duration>,
     /// Set after an overload that was not confirmed. Streams that are cut off do not count until then.
@@ -103,6 +108,17 @@ impl Overload {
         self.tally.has_moved = true;
     }
 
+    /// Records a request that starts after it has waited.
+    pub(super) fn record_wait(&mut self, wait: Wait) {
+        let is_in_trial = matches!(self.order, Order::Trial(since) if wait.queued >= since);
+        if is_in_trial && self.late_age.is_some_and(|age| wait.age_at_start() >= age) {
+            self.has_trial_failed = true;
+            self.last_loss = Some((wait.request, wait.left));
+            // Unless this request is late too, the next trial waits for losses.
+            self.late_age = None;
+        }
+    }
+
     pub(super) fn record_late(&mut self, late: Late) {
         let Late { wait, lost, .. } = late;
         // With a shorter wait, another order would hardly have saved the request.
@@ -110,6 +126,10 @@ impl Overload {
         let is_on_purpose = late.is_cut_off && self.false_alarm_until.is_some_and(|until| lost < until);
         if was_delayed && !is_on_purpose && self.order != Order::NewestFirst {
             self.record_loss(wait, lost);
+        }
+        let age = wait.age_at_start();
+        if self.last_loss.is_some() && !is_on_purpose && age >= self.patience * 3 / 4 {
+            self.late_age = Some(self.late_age.map_or(age, |lowest| lowest.min(age)));
         }
     }
 
@@ -154,7 +174,9 @@ impl Overload {
         };
         let (order, rounds) = match self.order {
             Order::OldestFirst if streak >= MIN_STREAK => (Order::NewestFirst, 1),
-            Order::Trial(_) if streak >= MIN_STREAK || (streak > 0 && self.is_slow) => {
+            Order::Trial(_)
+                if self.has_trial_failed || streak >= MIN_STREAK || (streak > 0 && self.is_slow) =>
+            {
                 (Order::NewestFirst, TRIAL_ROUNDS)
             }
             Order::NewestFirst if now > last_loss + self.patience * TRIAL_ROUNDS => {
@@ -177,6 +199,7 @@ impl Overload {
         }
         (self.order, self.review) = (order, Some(now + self.patience * rounds));
         self.tally = Tally::default();
+        self.has_trial_failed = false;
     }
 
     fn reset(&mut self) {
@@ -189,5 +212,64 @@ impl Overload {
     fn has_streak(&self, now: Instant) -> bool {
         self.tally.started < self.tally.lost * STARTS_PER_LOSS
             && self.last_loss.is_some_and(|(_, at)| now < at + self.patience * 2)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PATIENCE: Duration = Duration::from_secs(3);
+
+    /// Returns the stay of a request that starts at `left`, after this number of milliseconds.
+    fn wait(id: u64, millis: u64, left: Instant) -> Wait {
+        let queued = left - Duration::from_millis(millis);
+        Wait {
+            request: RequestId(id),
+            began: queued,
+            queued,
+            left,
+        }
+    }
+
+    /// Lets requests arrive and expire until a trial has lasted for the patience.
+    fn reach_trial(overload: &mut Overload, now: &mut Instant) {
+        while overload.order() == Order::NewestFirst {
+            *now += Duration::from_millis(100);
+            overload.record_start(false);
+            overload.record_start(false);
+            overload.record_loss(wait(rand::random(), 3000, *now), *now);
+            overload.record_arrival(|| None, *now);
+        }
+        *now += PATIENCE;
+    }
+
+    #[test]
+    fn a_trial_ends_with_the_first_start_at_an_age_that_was_too_late_before() {
+        let mut overload = Overload::default();
+        let mut now = Instant::now() + PATIENCE;
+        for id in 0..3 {
+            now += Duration::from_millis(100);
+            let wait = wait(id, 2600, now);
+            overload.record_start(false);
+            overload.record_late(Late {
+                wait,
+                lost: wait.began + PATIENCE,
+                is_cut_off: false,
+            });
+        }
+        overload.record_arrival(|| None, now);
+        assert_eq!(overload.order(), Order::NewestFirst);
+
+        // The request that ends the trial is not late, so the next trial needs real losses.
+        for (millis, ends_trial) in [(2500, false), (2600, true), (2900, false)] {
+            reach_trial(&mut overload, &mut now);
+            overload.record_wait(wait(9, millis, now));
+            for _ in 0..2 {
+                now += Duration::from_millis(200);
+                overload.record_arrival(|| None, now);
+                assert_eq!(overload.order() == Order::NewestFirst, ends_trial, "{millis} ms");
+            }
+        }
     }
 }
