@@ -99,7 +99,7 @@ impl Keys {
         self.exchange.responses.send_replace(());
     }
 
-    /// Tells the leader soon what these keys need now, instead of what they have needed lately.
+    /// Reports soon what these keys need now, instead of what they have needed lately.
     fn offer_shares(&self, mut names: Vec<KeyName>) {
         names.sort_unstable();
         for known in self.table.load().entries.values() {

@@ -1,4 +1,4 @@
-//! Tells all gateways that requests of an API key wait at one of them, so that they report their use at once (ADR 26).
+//! Notifies all gateways that requests of an API key wait at one of them, so that they report their use at once (ADR 26).
 //!
 //! This is only a hint, so it may be lost. The gateway with the requests repeats it as long as they wait.
 
