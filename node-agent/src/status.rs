@@ -42,6 +42,7 @@ impl StatusBoard {
             restarts: 0,
             failed_starts: 0,
             failing: None,
+            flaky: false,
             last_error: None,
             usage: None,
             start: None,

@@ -82,6 +82,7 @@ impl Agent {
             restarts: 0,
             failed_starts: failure.map_or(0, |(count, _)| count),
             failing: None,
+            flaky: false,
             last_error: failure.map(|(_, error)| error.to_owned()),
             usage: None,
             start: None,

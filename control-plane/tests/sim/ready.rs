@@ -23,6 +23,7 @@ pub(crate) fn ready_workers(topology: &Topology) -> BTreeMap<NodeId, Vec<WorkerS
                     restarts: 0,
                     failed_starts: 0,
                     failing: None,
+                    flaky: false,
                     last_error: None,
                     usage: None,
                     start: None,

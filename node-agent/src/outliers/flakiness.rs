@@ -3,10 +3,11 @@
 use mosec_types::peers::{StrictTally, Tally};
 use tokio::time::Instant;
 
+use super::contrast::Contrast;
 use super::probation::Probation;
 use super::reference::Comparison;
 use super::suspicion::Suspicion;
-use super::{Attempt, Ejection, Fault};
+use super::{Attempt, Ejection, Fault, REFUSAL};
 
 /// The results of the replicas of a stage so far.
 #[derive(Clone, Copy)]
@@ -22,6 +23,8 @@ pub(super) struct Flakiness {
     counted: StrictTally,
     comparison: Comparison,
     suspicion: Suspicion,
+    last_fault: Option<Fault>,
+    contrast: Contrast,
     pub(super) probation: Option<Probation>,
 }
 
@@ -48,6 +51,7 @@ impl Flakiness {
     ) -> StrictTally {
         let others = stage.everywhere.since(self.counted);
         self.suspicion.record(true, others.reference, stage.other_nodes);
+        self.last_fault = Some(fault);
         // A probation has to see each bad input that moves to another replica.
         match &mut self.probation {
             Some(probation) => probation.record_failure(attempt, fault, others.all, now),
@@ -81,6 +85,12 @@ impl Flakiness {
 
     /// `may_rest`: whether others can take the requests of the replica.
     pub(super) fn review(&mut self, stage: StageResults, may_rest: bool, now: Instant) {
+        if self.suspicion.is_cleared() {
+            self.contrast = Contrast::default();
+        } else {
+            let reference = stage.everywhere.since(self.counted).reference;
+            self.contrast.update(self.counted.all, reference, now);
+        }
         let Some(probation) = &mut self.probation else {
             return;
         };
@@ -105,6 +115,12 @@ impl Flakiness {
 
     pub(super) fn ejection(&self) -> Option<Ejection> {
         self.probation.as_ref()?.ejection
+    }
+
+    /// As in [`Standing::flaky`](super::Standing::flaky). An engine that refuses requests is only busy.
+    pub(super) fn notable_fault(&self) -> Option<Fault> {
+        self.last_fault
+            .filter(|&fault| self.contrast.is_evident() && fault != REFUSAL)
     }
 
     pub(super) fn is_useful(&self) -> bool {

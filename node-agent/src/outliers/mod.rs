@@ -5,6 +5,7 @@
 //! ends the doubt, so [`flakiness`] finds the replicas that fail only some of their requests. [`pace`] finds slow replicas.
 //! [`detour`] keeps the repeats of jobs from replicas that fail.
 
+mod contrast;
 mod detour;
 mod doubt;
 mod failing_keys;
@@ -53,6 +54,8 @@ const ALONE_TIME: Duration = Duration::from_secs(5);
 const OVERLOAD_SHARE: f64 = 0.02;
 /// Time for which replicas on probation help after an overload. Each attempt without them loses some requests.
 const OVERLOAD_TIME: Duration = Duration::from_secs(30);
+/// The same while the others have no room for the whole load. It ends too, because small batches make a stage look busy.
+const BUSY_OVERLOAD_TIME: Duration = Duration::from_secs(600);
 const REFUSAL: Fault = Fault::Status(429);
 
 /// The requests that a replica gets, in the order in which replicas are picked.
@@ -142,9 +145,9 @@ pub(crate) struct Outliers {
     rate: f64,
     measurement: Option<(Instant, u32)>,
     peers: Option<(Instant, Peers)>,
-    /// The ends of [`ALONE_TIME`] and [`OVERLOAD_TIME`].
+    /// The end of [`ALONE_TIME`].
     alone_until: Option<Instant>,
-    overloaded_until: Option<Instant>,
+    last_overload: Option<Instant>,
     /// Whether each replica had full access and no doubt at the last review.
     is_calm: bool,
     /// Only for workers with `affinity`.
@@ -198,6 +201,7 @@ impl Record {
         Some(Standing {
             access: detour.map_or(access, |_| Access::Closed),
             ejection: probation.ejection,
+            flaky: self.flakiness.notable_fault(),
             until: detour.or(until),
         })
     }
@@ -212,6 +216,8 @@ impl Record {
 pub(crate) struct Standing {
     pub(crate) access: Access,
     pub(crate) ejection: Option<Ejection>,
+    /// Its last fault, if it fails far more often than the others. An ejection needs rests, which a busy stage cannot afford.
+    pub(crate) flaky: Option<Fault>,
     /// The end of its rest, which needs another review.
     pub(crate) until: Option<Instant>,
 }
@@ -426,7 +432,12 @@ impl Outliers {
             peers.can_take_over || self.replicas.values().any(|it| it.is_steady() && !is_slow(it));
         let has_steady =
             peers.can_take_over && !self.is_alone(now) || self.replicas.values().any(Record::is_steady);
-        let is_overloaded = self.overloaded_until > Some(now);
+        let overload_time = if has_room {
+            OVERLOAD_TIME
+        } else {
+            BUSY_OVERLOAD_TIME
+        };
+        let is_overloaded = self.last_overload.is_some_and(|at| now < at + overload_time);
         let stage = self.stage_results();
         self.is_calm = true;
         let standing = |&(replica, _): &(ReplicaId, u32)| {
@@ -461,6 +472,7 @@ impl Outliers {
             Standing {
                 access,
                 ejection: record.ejection(),
+                flaky: record.flakiness.notable_fault(),
                 until: detour.or(until),
             }
         };
@@ -497,8 +509,12 @@ impl Outliers {
     }
 
     fn speeds(&self, now: Instant) -> impl Iterator<Item = Speed> + Clone {
-        let steady = self.replicas.values().filter(|it| it.is_steady());
-        steady.filter_map(move |it| it.pace.speed(it.places, now))
+        // A replica on probation may rest at any time, so the others must not count on its room.
+        let reliable = self
+            .replicas
+            .values()
+            .filter(|it| it.is_trusted() && it.flakiness.probation.is_none());
+        reliable.filter_map(move |it| it.pace.speed(it.places, now))
     }
 
     fn can_take_over(&self, now: Instant) -> bool {
@@ -574,7 +590,7 @@ impl Outliers {
     pub(crate) fn record_pressure(&mut self, pressure: Pressure, capacity: u32, now: Instant) {
         let rate = self.rate + self.peers.map_or(0.0, |(_, it)| it.rate);
         if pressure.expired > OVERLOAD_SHARE * rate || pressure.queued > f64::from(capacity) / 2.0 {
-            self.overloaded_until = Some(now + OVERLOAD_TIME);
+            self.last_overload = Some(now);
         }
     }
 }

@@ -166,6 +166,10 @@ impl Pool {
             worker
                 .ejection
                 .send_if_modified(|old| std::mem::replace(old, new) != new);
+            let new = standing.flaky;
+            worker
+                .flaky
+                .send_if_modified(|old| std::mem::replace(old, new) != new);
         }
         if has_changed {
             self.publish_window_of(state);

@@ -46,6 +46,12 @@ class Batches(Worker):
         return [work(item) for item in items]
 
 
+class Timed(Worker):
+    def forward(self, item: Any) -> str:
+        time.sleep(0.05)
+        return work(item)
+
+
 class Items(Worker):
     """Fails only the first item of each batch with several."""
 

@@ -119,7 +119,10 @@ pub struct WorkerStatus {
     /// Set while the replica fails its requests although others succeed: the number of restarts because of this.
     #[serde(default)]
     pub failing: Option<u32>,
-    /// Why the last process exited or failed to start, with the Python traceback, or why the replica is `failing`.
+    /// Whether it fails far more of its requests than the others. Unlike `failing`, this has no effect on the replica.
+    #[serde(default)]
+    pub flaky: bool,
+    /// Why the last process exited or failed to start, with the Python traceback, or why the replica is `failing` or `flaky`.
     pub last_error: Option<String>,
     /// `None` if the process is not running or has not been measured yet.
     #[serde(default)]
@@ -140,11 +143,13 @@ impl WorkerStatus {
             restarts,
             failed_starts,
             failing,
+            flaky,
             last_error,
             usage: _,
             start: _,
         } = self;
         (stage, replica, state, pid) == (&other.stage, &other.replica, &other.state, &other.pid)
+            && *flaky == other.flaky
             && (restarts, failed_starts, failing, last_error)
                 == (
                     &other.restarts,

@@ -265,6 +265,8 @@ pub(crate) struct ReplicaReport {
     pub(crate) failed_starts: u32,
     /// Whether it fails its requests while others succeed, and therefore gets only occasional ones.
     pub(crate) failing: bool,
+    /// Whether it fails far more of its requests than the other replicas.
+    pub(crate) flaky: bool,
     pub(crate) last_error: Option<String>,
     /// Null unless it is starting.
     pub(crate) start: Option<StartReport>,
@@ -771,6 +773,7 @@ fn replica_report(deployment: &Deployment, placement: &Placement, nodes: &[Repor
         restarts: worker.map_or(0, |worker| worker.restarts),
         failed_starts: worker.map_or(0, |worker| worker.failed_starts),
         failing: is_up && worker.is_some_and(|worker| worker.failing.is_some()),
+        flaky: is_up && worker.is_some_and(|worker| worker.flaky),
         last_error: worker.and_then(|worker| worker.last_error.clone()),
         start: worker
             .and_then(|worker| worker.start.as_ref())

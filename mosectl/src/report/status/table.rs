@@ -327,6 +327,12 @@ pub(crate) fn append_failed_starts(text: &mut String, revision: &RevisionReport)
                 "\n{name} revision {number}: stage {stage} replica {replica} on node {node} is failing, and gets only occasional requests:\n{}",
                 indent(error)
             );
+        } else if let (true, Some(error)) = (report.flaky, &report.last_error) {
+            let _ = writeln!(
+                text,
+                "\n{name} revision {number}: stage {stage} replica {replica} on node {node} fails far more requests than the others:\n{}",
+                indent(error)
+            );
         }
     }
 }

@@ -42,6 +42,7 @@ fn worker(revision: u64, stage: u16, replica: u32, state: WorkerState) -> Worker
         restarts: 0,
         failed_starts: 0,
         failing: None,
+        flaky: false,
         last_error: None,
         usage: None,
         start: None,
@@ -449,17 +450,17 @@ fn the_status_is_formatted_as_json() {
             {
                 "stage": "decode", "replica": 1, "node": "a", "state": "ready", "pid": 4001,
                 "gpus": [], "restarts": 0, "failed_starts": 0, "last_error": null,
-                "memory": 1_610_612_736, "cpu_percent": 152, "start": null, "failing": false,
+                "memory": 1_610_612_736, "cpu_percent": 152, "start": null, "failing": false, "flaky": false,
             },
             {
                 "stage": "find", "replica": 1, "node": "a", "state": "back-off", "pid": null,
                 "gpus": [], "restarts": 2, "failed_starts": 2, "last_error": TRACEBACK,
-                "memory": null, "cpu_percent": null, "start": null, "failing": false,
+                "memory": null, "cpu_percent": null, "start": null, "failing": false, "flaky": false,
             },
             {
                 "stage": "find", "replica": 2, "node": "b", "state": "unknown", "pid": 4002,
                 "gpus": [], "restarts": 0, "failed_starts": 0, "last_error": null,
-                "memory": null, "cpu_percent": null, "start": null, "failing": false,
+                "memory": null, "cpu_percent": null, "start": null, "failing": false, "flaky": false,
             },
         ],
         "unplaced": ["stage find replica 3 cannot be placed: b is suspect"],

@@ -39,7 +39,10 @@ fn a_flaky_replica_is_avoided_and_named_until_it_recovers() {
             stage.prefers_first = false;
             stage.run(20, |_| Verdict::Success);
             let run = stage.run(4, |_| Verdict::Success);
-            assert!(!run.was_ejected[0] && run.share(run.requests[0]) > 0.2, "{run:?}");
+            assert!(
+                !run.was_ejected[0] && !run.was_flaky[0] && run.share(run.requests[0]) > 0.2,
+                "{run:?}"
+            );
         }
         println!(
             "{verdict:?} at {rate}: {:.2} % fail, named within {latest} s",
@@ -97,7 +100,7 @@ fn bad_inputs_leave_all_replicas_in_use() {
             let (mut stage, mut rng) = three(seed);
             stage.affinity = (seed % 3 == 0).then(|| mosec_dispatch::affinity::key_of(b"tenant"));
             let run = stage.run(40, |_| fails_if(rng.random_bool(rate)));
-            assert_eq!(run.was_ejected, [false; 4], "{rate}");
+            assert_eq!([run.was_ejected, run.was_flaky], [[false; 4]; 2], "{rate}");
             let is_even = run.requests[..3].iter().all(|&count| run.share(count) > 0.25);
             assert!(is_even || stage.prefers_first, "{rate} {run:?}");
         }
@@ -113,7 +116,7 @@ fn bad_inputs_eject_no_replica_of_a_preferred_node() {
             stage.has_one_preference = seed % 2 == 0;
             let mut rng = StdRng::seed_from_u64(!seed);
             let run = stage.run(90, |_| fails_if(rng.random_bool(rate)));
-            assert_eq!(run.was_ejected, [false; 4], "{rate}");
+            assert_eq!([run.was_ejected, run.was_flaky], [[false; 4]; 2], "{rate}");
             assert!(run.share(run.requests[0]) > 0.2, "{rate} {run:?}");
         }
     }
@@ -176,6 +179,72 @@ fn an_overloaded_stage_uses_a_replica_that_mostly_succeeds() {
 }
 
 #[test]
+fn a_busy_stage_keeps_using_its_flaky_replicas_after_an_overload_and_shows_them() {
+    let expiring = Pressure {
+        queued: 0.0,
+        expired: 10.0,
+    };
+    for (flaky, rate) in [(1, 24.0), (2, 18.0)] {
+        for seed in 0..SEEDS {
+            let (mut stage, mut rng) = three(seed);
+            (stage.rate, stage.prefers_first) = (rate, false);
+            stage.times = [Duration::from_millis(100); 4];
+            let mut respond = |replica| fails_if(replica < flaky && rng.random_bool(0.2));
+            stage.run(10, &mut respond);
+            for node in &mut stage.nodes {
+                node.outliers.record_pressure(expiring, 1024, stage.now);
+            }
+            stage.run(40, &mut respond);
+            let run = stage.run(120, &mut respond);
+            // Each replica can serve ten requests per second.
+            assert!(run.requests.iter().all(|&count| count < 120 * 10), "{run:?}");
+            assert_eq!(run.was_flaky, [true, flaky == 2, false, false]);
+
+            stage.rate = 5.0;
+            stage.run(200, &mut respond);
+            let run = stage.run(200, &mut respond);
+            assert!(run.share(run.requests[0]) < 0.15, "{run:?}");
+        }
+    }
+}
+
+/// Prints the latest times with `--nocapture`.
+#[test]
+fn flaky_replicas_are_shown_within_three_thousand_requests() {
+    for (flaky, rate) in [(1, 0.1), (2, 0.1), (2, 0.3)] {
+        let mut latest = 0;
+        for seed in 0..SEEDS {
+            let (mut stage, mut rng) = three(seed);
+            (stage.rate, stage.prefers_first) = (10.0, false);
+            let mut respond = |replica| fails_if(replica < flaky && rng.random_bool(rate));
+            let runs = [(); 30].map(|()| stage.run(10, &mut respond));
+            let is_shown = |run: &Run| (0..flaky).all(|it| run.was_flaky[it] || run.was_ejected[it]);
+            latest = latest.max(1 + runs.iter().position(is_shown).expect("never shown"));
+            assert!(runs.iter().all(|it| !it.was_flaky[2]));
+        }
+        println!("{flaky} of 3 at {rate}: shown within {} s", 10 * latest);
+    }
+}
+
+#[test]
+fn bad_inputs_that_begin_suddenly_leave_two_replicas_in_use_and_unnamed() {
+    for rate in [0.02, 0.1, 0.3] {
+        for seed in 0..2 * SEEDS {
+            let mut stage = Stage::with_layout(seed, 2, 1 + seed as usize / 4 % 2);
+            stage.prefers_first = false;
+            let mut rng = StdRng::seed_from_u64(!seed);
+            stage.run(20, |_| Verdict::Success);
+            let run = stage.run(60, |_| fails_if(rng.random_bool(rate)));
+            assert_eq!([run.was_ejected, run.was_flaky], [[false; 4]; 2], "{rate}");
+            assert!(
+                run.requests[..2].iter().all(|&count| run.share(count) > 0.3),
+                "{rate} {run:?}"
+            );
+        }
+    }
+}
+
+#[test]
 fn an_engine_that_refuses_is_avoided_and_named_only_after_a_minute_without_a_success() {
     for rate in [0.5, 1.0] {
         for seed in 0..SEEDS / 2 {
@@ -183,7 +252,10 @@ fn an_engine_that_refuses_is_avoided_and_named_only_after_a_minute_without_a_suc
             let mut respond = |replica| verdict_if(replica == 0 && rng.random_bool(rate), Verdict::Refusal);
             stage.run(4, &mut respond);
             let run = stage.run(50, &mut respond);
-            assert!(run.share(run.failures) < 0.02 && !run.was_ejected[0], "{run:?}");
+            assert!(
+                run.share(run.failures) < 0.02 && !run.was_ejected[0] && !run.was_flaky[0],
+                "{run:?}"
+            );
             stage.run(50, &mut respond);
             assert_eq!(ejection(&stage).map(|it| it.restarts), (rate == 1.0).then_some(0));
         }

@@ -41,6 +41,7 @@ struct Run {
     requests: [u32; 4],
     failures: u32,
     was_ejected: [bool; 4],
+    was_flaky: [bool; 4],
 }
 
 impl Run {
@@ -111,6 +112,7 @@ impl Stage {
             let standings = node.outliers.review(&node.ready, self.now);
             for ((replica, _), standing) in node.ready.iter().zip(&standings) {
                 run.was_ejected[replica.0 as usize] |= standing.ejection.is_some();
+                run.was_flaky[replica.0 as usize] |= standing.flaky.is_some();
             }
             let (access, position) = standings.iter().map(|it| it.access).zip(0..).min().unwrap();
             open.extend((access != Access::Closed).then_some((index, position, access)));

@@ -42,6 +42,24 @@ impl Run<'_> {
         error
     }
 
+    /// Publishes whether the replica fails far more requests than the others, with its last error.
+    pub(super) fn report_flakiness(&self, fault: Option<Fault>) {
+        let replica = self.replica;
+        let error = fault.and_then(|fault| self.describe(fault));
+        let mut was_flaky = false;
+        replica.update(|status| {
+            was_flaky = std::mem::replace(&mut status.flaky, fault.is_some());
+            if error.is_some() {
+                status.last_error.clone_from(&error);
+            }
+        });
+        if fault.is_some() && !was_flaky {
+            let (pipeline, stage, name) = (&replica.pool.spec.name, replica.pool.stage, &replica.stage.name);
+            let text = "replica fails far more requests than the others";
+            tracing::warn!(%pipeline, %stage, name, replica = %replica.id, error, "{text}");
+        }
+    }
+
     /// Returns `None` if the fault is that of an earlier process, whose error is already in the status.
     fn describe(&self, fault: Fault) -> Option<String> {
         Some(match (fault, &self.last_exception) {

@@ -40,6 +40,8 @@ impl Run<'_> {
         let mut ejection = worker.ejection.subscribe();
         let mut restarts = ejection.borrow().map_or(0, |it| it.restarts);
         ejection.mark_changed();
+        let mut flaky = worker.flaky.subscribe();
+        flaky.mark_changed();
         loop {
             tokio::select! {
                 exit = self.process.wait() => return exit,
@@ -49,6 +51,10 @@ impl Run<'_> {
                     if let Some(error) = self.report_ejection(current).filter(|_| restarts > before) {
                         return self.restart_failing(&error).await;
                     }
+                }
+                Ok(()) = flaky.changed() => {
+                    let fault = *flaky.borrow_and_update();
+                    self.report_flakiness(fault);
                 }
                 event = next_event(&worker, &self.control) => {
                     if let Ok(WorkerEvent::LoopTime { watched_ms, blocked_ms }) = event {

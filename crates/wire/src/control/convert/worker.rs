@@ -30,6 +30,7 @@ impl From<&WorkerStatus> for proto::WorkerStatus {
             restarts: worker.restarts,
             failed_starts: worker.failed_starts,
             failing: worker.failing,
+            flaky: worker.flaky,
             last_error: worker.last_error.as_deref().map(trim_error),
             usage: worker.usage.map(|usage| proto::WorkerUsage {
                 memory_bytes: usage.memory_bytes,
@@ -69,6 +70,7 @@ impl TryFrom<proto::WorkerStatus> for WorkerStatus {
             restarts: message.restarts,
             failed_starts: message.failed_starts,
             failing: message.failing,
+            flaky: message.flaky,
             last_error: message.last_error.map(|text| trim_error(&text)),
             usage: message.usage.map(|usage| WorkerUsage {
                 memory_bytes: usage.memory_bytes,
