@@ -20,6 +20,7 @@ pub(super) struct Requests {
 #[derive(Debug, Default)]
 pub(super) struct Demand {
     pub(super) requests: Requests,
+    pub(super) last_start: Duration,
     /// The need at the last sample.
     pub(super) need: Limits<u32>,
     /// The highest recent need.
@@ -41,7 +42,11 @@ impl Demand {
             let periods = interval.div_duration_f64(rate.period());
             let weight = -(-periods).exp_m1();
             self.per_period += weight * (f64::from(requests.started) / periods - self.per_period);
-            let share = self.per_period / f64::from(rate.requests().get()) * f64::from(WHOLE);
+            // A client that has paused for two of its usual gaps may have moved.
+            let idle = now.saturating_sub(self.last_start);
+            let recent = self.per_period.min(2.0 * rate.period().div_duration_f64(idle));
+            // A single request is no rate.
+            let share = (recent - 1.0) / f64::from(rate.requests().get()) * f64::from(WHOLE);
             self.need.rate = current.rate.max(share as u32).min(WHOLE);
         }
         if requests.has_exceeded.rate {

@@ -27,6 +27,12 @@ pub(super) struct Exchange {
     responses: watch::Sender<()>,
 }
 
+impl Exchange {
+    pub(super) fn request_report(&self) {
+        self.report_due.notify_one();
+    }
+}
+
 /// Counts a request as waiting until it is dropped.
 struct Waiting<'a>(&'a KeyState);
 
@@ -58,7 +64,7 @@ impl Keys {
                     None => return usage.start(&known.share, now),
                 }
             };
-            self.exchange.report_due.notify_one();
+            self.exchange.request_report();
             // The next round decides in both cases.
             let _ = timeout_at(self.started + until, responses.changed()).await;
         }
@@ -70,16 +76,17 @@ impl Keys {
         sleep(REPORT_DELAY * self.gateway_count()).await;
     }
 
-    /// Returns the use of the limits, and the keys whose requests wait for a larger share.
+    /// Returns the use of the limits, and the keys that wait for a larger share.
     pub(crate) fn sample_uses(&self) -> (KeyUses, Vec<KeyName>) {
         let mut uses = KeyUses::new();
         let mut waiting = Vec::new();
         for known in self.table.load().entries.values() {
             let mut usage = known.state.usage.lock();
-            if let Some(limits) = usage.sample(&known.share, self.started.elapsed()) {
+            let now = self.started.elapsed();
+            if let Some(limits) = usage.sample(&known.share, now) {
                 uses.push((known.key.name.clone(), limits));
             }
-            if usage.waiting > 0 {
+            if usage.is_short(now) {
                 waiting.push(known.key.name.clone());
             }
         }
@@ -93,7 +100,11 @@ impl Keys {
         for known in self.table.load().entries.values() {
             if let Some(&granted) = shares.get(&known.key.name) {
                 let mut usage = known.state.usage.lock();
-                usage.set_grants(&known.share, granted, reported_at, self.started.elapsed());
+                let now = self.started.elapsed();
+                usage.set_grants(&known.share, granted, reported_at, now);
+                if usage.is_short(now) {
+                    self.exchange.request_report();
+                }
             }
         }
         self.exchange.responses.send_replace(());
@@ -107,7 +118,7 @@ impl Keys {
                 known.state.usage.lock().forget_earlier_needs();
             }
         }
-        self.exchange.report_due.notify_one();
+        self.exchange.request_report();
     }
 
     fn gateway_count(&self) -> u32 {

@@ -302,10 +302,14 @@ impl Keys {
             // The clock is read after locking, so that the times of a key never decrease.
             let mut usage = state.usage.lock();
             let now = self.started.elapsed();
-            match usage.wait_until(share, now, now) {
+            let decided = match usage.wait_until(share, now, now) {
                 Some(_) => None,
                 None => Some(usage.start(share, now)),
+            };
+            if usage.is_short(now) {
+                self.exchange.request_report();
             }
+            decided
         };
         let started = match decided {
             Some(started) => started,

@@ -114,10 +114,17 @@ impl Usage {
         if self.check(share, self.granted()).is_ok() {
             return None;
         }
+        if self.check(share, Some(Limits::both(WHOLE))).is_err() {
+            return None;
+        }
         let short_since = *self.short_since.get_or_insert(now);
         let until = short_since.min(arrived) + MAX_WAIT;
-        let whole = Some(Limits::both(WHOLE));
-        (now < until && self.check(share, whole).is_ok()).then_some(until)
+        (now < until).then_some(until)
+    }
+
+    /// Returns whether the share should move ahead of the regular reports.
+    pub(super) fn is_short(&self, now: Duration) -> bool {
+        self.waiting > 0 || self.short_since.is_some_and(|since| now < since + MAX_WAIT)
     }
 
     /// Starts a request. A rejected request uses nothing, so that clients that retry too early still get their rate.
@@ -134,8 +141,16 @@ impl Usage {
             return result;
         }
         requests.started = requests.started.saturating_add(1);
+        self.demand.last_start = now;
         if let Some(rate) = share.rate {
             self.until_full += share.interval(rate);
+            // A share of less than one request would regain it too slowly for the next.
+            let granted = self
+                .grant
+                .map_or(equal_share(share.gateways), |it| it.shares.rate);
+            if u64::from(rate.requests().get()) * u64::from(granted) < u64::from(WHOLE) {
+                self.short_since.get_or_insert(now);
+            }
         }
         self.in_flight += 1;
         requests.most_in_flight = requests.most_in_flight.max(self.in_flight);
@@ -180,7 +195,10 @@ impl Usage {
             .most_in_flight
             .max(self.in_flight + self.waiting);
         let need = Limits {
-            rate: self.share_of_bucket(share, self.waiting),
+            rate: share.rate.map_or(0, |rate| {
+                let missing = self.unregained(share, rate) + f64::from(self.waiting);
+                (missing / f64::from(rate.requests().get()) * f64::from(WHOLE)).ceil() as u32
+            }),
             parallel: share.parallel.map_or(0, |limit| share_for(in_flight, limit)),
         };
         self.demand.sample(need, share.rate, now);
@@ -196,9 +214,12 @@ impl Usage {
         };
         let granted = self.granted().unwrap_or(Limits::both(equal));
         let open = share.parallel.map_or(0, |limit| share_for(self.in_flight, limit));
+        let used = share.rate.map_or(0, |rate| {
+            share_for(self.unregained(share, rate).ceil() as u32, rate.requests())
+        });
         let rate = LimitUse {
             demand: demand(need.rate, peak.rate),
-            held: granted.rate.max(self.share_of_bucket(share, 0)),
+            held: granted.rate.max(used),
         };
         let parallel = LimitUse {
             demand: demand(need.parallel, peak.parallel),
@@ -216,11 +237,9 @@ impl Usage {
         Some(uses)
     }
 
-    /// Returns the share of the rate for the requests that the bucket has not yet regained, and for `further` ones.
-    fn share_of_bucket(&self, share: &Share, further: u32) -> u32 {
-        let Some(rate) = share.rate else { return 0 };
-        let used = self.until_full.div_duration_f64(share.interval(rate)).ceil() as u32;
-        share_for(used.saturating_add(further), rate.requests())
+    /// Returns the number of requests that the bucket has not yet regained.
+    fn unregained(&self, share: &Share, rate: Rate) -> f64 {
+        self.until_full.div_duration_f64(share.interval(rate))
     }
 
     /// Lets the next sample show only the need since the last one.

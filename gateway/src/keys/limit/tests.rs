@@ -84,7 +84,7 @@ fn used_requests_hold_their_share_until_the_bucket_has_regained_them() {
 
 #[test]
 fn the_demand_after_a_rejection_fades_unless_it_is_forgotten() {
-    for (is_forgotten, expected) in [(false, 50), (true, 2)] {
+    for (is_forgotten, expected) in [(false, 50), (true, 0)] {
         let (share, mut usage) = (share(Some("100/s"), 0, 4), Usage::default());
         let percent =
             |usage: &mut Usage, seconds| Some(usage.sample(&share, SECOND * seconds)?.rate.demand / 10_000);
@@ -93,9 +93,22 @@ fn the_demand_after_a_rejection_fades_unless_it_is_forgotten() {
         if is_forgotten {
             usage.forget_earlier_needs();
         }
-        assert_eq!(percent(&mut usage, 3), Some(expected));
+        assert_eq!(percent(&mut usage, 3).unwrap_or(0), expected);
         assert_eq!(percent(&mut usage, 60), None);
     }
+}
+
+#[test]
+fn the_only_request_of_a_low_rate_needs_the_whole_share_until_it_is_regained() {
+    let (share, mut usage) = (share(Some("1/s"), 0, 3), Usage::default());
+    usage.start(&share, SECOND).unwrap();
+    assert!(usage.is_short(SECOND));
+    assert!(usage.sample(&share, SECOND).unwrap().rate.demand >= WHOLE - 1);
+    usage.set_grants(&share, Limits::both(WHOLE), SECOND, SECOND);
+    assert!(!usage.is_short(SECOND));
+    usage.forget_earlier_needs();
+    assert_eq!(usage.sample(&share, 2 * SECOND).unwrap().rate.demand, 0);
+    assert_eq!(usage.start(&share, 2 * SECOND), Ok(()));
 }
 
 #[test]
