@@ -202,6 +202,20 @@ def test_a_flaky_replica_is_compared_with_other_nodes(cluster: Cluster, tmp_path
     assert sum(fails(url) for url in cluster.urls * 125) < 5
 
 
+def test_a_flaky_replica_is_shown_although_its_overloaded_stage_needs_it(cluster: Cluster, tmp_path: Path) -> None:
+    stage = {"name": "model", "worker": "flaky:Timed", "replicas": 2}
+    routes = [{"path": "/inference"}]
+    cluster.deploy({"pipeline": "test", "source": SOURCE, "capacity": 12, "stages": [stage], "routes": routes})
+    with Load(*[lambda: fails(cluster.url)] * 11) as load:
+        (tmp_path / "agent-2").write_text("flaky")
+        (shown,) = load.wait_until(lambda: replicas(cluster, flaky=True), "a flaky replica")
+        assert shown["node"] == "agent-2"
+        assert shown["last_error"].startswith(LOST)
+        assert "on node agent-2 fails far more requests than the others:\n  " in cluster.mosectl("status")
+        (tmp_path / "agent-2").unlink()
+        load.wait_until(lambda: not replicas(cluster, flaky=True), "a recovered replica")
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("count", [2, 4], ids=["alone", "beside-a-healthy-one"])
 @pytest.mark.parametrize(("entry", "batch_size"), [("caller", 1), ("caller", 2), ("model", 2)])
