@@ -10,6 +10,7 @@ mod detour;
 mod doubt;
 mod failing_keys;
 mod flakiness;
+mod overloads;
 mod pace;
 mod probation;
 mod reference;
@@ -30,6 +31,8 @@ use self::detour::Detour;
 use self::doubt::Doubt;
 use self::failing_keys::FailingKeys;
 use self::flakiness::{Flakiness, StageResults};
+pub(crate) use self::overloads::QueueLimits;
+use self::overloads::{Overloads, Replicas};
 use self::pace::Pace;
 
 /// A replica is in doubt if bad inputs would cause its failures in a row with less than this probability.
@@ -50,12 +53,6 @@ const URGENT_INTERVAL: Duration = Duration::from_millis(100);
 const CLEAN_RUN: u32 = 16;
 /// Time for which replicas on probation do not rely on other nodes, if none could take over.
 const ALONE_TIME: Duration = Duration::from_secs(5);
-/// A stage is overloaded if this share of its work expires in its queues. That is about what a probation saves.
-const OVERLOAD_SHARE: f64 = 0.02;
-/// Time for which replicas on probation help after an overload. Each attempt without them loses some requests.
-const OVERLOAD_TIME: Duration = Duration::from_secs(30);
-/// The same while the others have no room for the whole load. It ends too, because small batches make a stage look busy.
-const BUSY_OVERLOAD_TIME: Duration = Duration::from_secs(600);
 const REFUSAL: Fault = Fault::Status(429);
 
 /// The requests that a replica gets, in the order in which replicas are picked.
@@ -147,7 +144,7 @@ pub(crate) struct Outliers {
     peers: Option<(Instant, Peers)>,
     /// The end of [`ALONE_TIME`].
     alone_until: Option<Instant>,
-    last_overload: Option<Instant>,
+    overloads: Overloads,
     /// Whether each replica had full access and no doubt at the last review.
     is_calm: bool,
     /// Only for workers with `affinity`.
@@ -432,12 +429,7 @@ impl Outliers {
             peers.can_take_over || self.replicas.values().any(|it| it.is_steady() && !is_slow(it));
         let has_steady =
             peers.can_take_over && !self.is_alone(now) || self.replicas.values().any(Record::is_steady);
-        let overload_time = if has_room {
-            OVERLOAD_TIME
-        } else {
-            BUSY_OVERLOAD_TIME
-        };
-        let is_overloaded = self.last_overload.is_some_and(|at| now < at + overload_time);
+        let is_overloaded = self.overloads.needs_help(has_room, now);
         let stage = self.stage_results();
         self.is_calm = true;
         let standing = |&(replica, _): &(ReplicaId, u32)| {
@@ -586,11 +578,15 @@ impl Outliers {
         self.replicas.values().any(|it| it.flakiness.probation.is_some())
     }
 
-    /// Records the state of some or all queues of the stage. `capacity`: that of one queue.
-    pub(crate) fn record_pressure(&mut self, pressure: Pressure, capacity: u32, now: Instant) {
-        let rate = self.rate + self.peers.map_or(0.0, |(_, it)| it.rate);
-        if pressure.expired > OVERLOAD_SHARE * rate || pressure.queued > f64::from(capacity) / 2.0 {
-            self.last_overload = Some(now);
-        }
+    /// Records the state of some or all queues of the stage.
+    pub(crate) fn record_pressure(&mut self, pressure: Pressure, limits: QueueLimits, now: Instant) {
+        let peers = self.peers.map(|(_, peers)| peers).unwrap_or_default();
+        let reliable = Speed::of_fastest(self.speeds(now).chain(peers.speed));
+        let replicas = Replicas {
+            rate: self.rate + peers.rate,
+            reliable_capacity: reliable.map_or(0.0, |it| it.capacity),
+            has_probation: self.has_probation(),
+        };
+        self.overloads.record(pressure, limits, replicas, now);
     }
 }

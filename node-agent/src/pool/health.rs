@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::worker::Worker;
 use super::{Pool, State};
-use crate::outliers::{Access, Attempt, Outliers};
+use crate::outliers::{Access, Attempt, Outliers, QueueLimits};
 use crate::status::StatusBoard;
 
 /// Number of remembered requests with a failed call. Their callers usually respond at once.
@@ -103,8 +103,14 @@ impl Pool {
     }
 
     pub(crate) fn record_pressure(&self, pressure: Pressure) {
+        let timeouts = self.spec.routes.iter().map(|route| self.spec.timeout_of(route));
+        let limits = QueueLimits {
+            capacity: self.spec.capacity,
+            timeout: timeouts.max().unwrap_or(self.spec.timeout),
+            batch_size: self.limits.max_requests,
+        };
         let mut outliers = self.health.outliers.lock();
-        outliers.record_pressure(pressure, self.spec.capacity, Instant::now());
+        outliers.record_pressure(pressure, limits, Instant::now());
     }
 
     pub(crate) fn review_soon(&self) {

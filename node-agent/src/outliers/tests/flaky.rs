@@ -3,6 +3,11 @@
 use super::*;
 
 const MIXED: Verdict = Verdict::Mixed(Fault::Status(500));
+const LIMITS: QueueLimits = QueueLimits {
+    capacity: 1024,
+    timeout: Duration::from_secs(3),
+    batch_size: 1,
+};
 
 /// Three replicas on one or three nodes, with 100 requests per second.
 fn three(seed: u64) -> (Stage, StdRng) {
@@ -169,7 +174,9 @@ fn an_overloaded_stage_uses_a_replica_that_mostly_succeeds() {
         let (mut stage, mut rng) = three(1);
         let mut respond = |replica| verdict_if(replica == 0 && rng.random_bool(rate), MIXED);
         assert!(stage.run(30, &mut respond).was_ejected[0]);
-        stage.nodes[0].outliers.record_pressure(pressure, 1024, stage.now);
+        stage.nodes[0]
+            .outliers
+            .record_pressure(pressure, LIMITS, stage.now);
         let run = stage.run(20, &mut respond);
         assert_eq!(run.share(run.requests[0]) > 0.3, is_used, "{rate} {pressure:?}");
         stage.run(15, &mut respond);
@@ -180,9 +187,10 @@ fn an_overloaded_stage_uses_a_replica_that_mostly_succeeds() {
 
 #[test]
 fn a_busy_stage_keeps_using_its_flaky_replicas_after_an_overload_and_shows_them() {
-    let expiring = Pressure {
-        queued: 0.0,
-        expired: 10.0,
+    // Two replicas need two of the three seconds for these.
+    let long_queue = Pressure {
+        queued: 40.0,
+        expired: 0.0,
     };
     for (flaky, rate) in [(1, 24.0), (2, 18.0)] {
         for seed in 0..SEEDS {
@@ -190,9 +198,11 @@ fn a_busy_stage_keeps_using_its_flaky_replicas_after_an_overload_and_shows_them(
             (stage.rate, stage.prefers_first) = (rate, false);
             stage.times = [Duration::from_millis(100); 4];
             let mut respond = |replica| fails_if(replica < flaky && rng.random_bool(0.2));
-            stage.run(10, &mut respond);
-            for node in &mut stage.nodes {
-                node.outliers.record_pressure(expiring, 1024, stage.now);
+            for _ in 0..30 {
+                stage.run(1, &mut respond);
+                for node in &mut stage.nodes {
+                    node.outliers.record_pressure(long_queue, LIMITS, stage.now);
+                }
             }
             stage.run(40, &mut respond);
             let run = stage.run(120, &mut respond);
