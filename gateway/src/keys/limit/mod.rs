@@ -194,11 +194,14 @@ impl Usage {
             .requests
             .most_in_flight
             .max(self.in_flight + self.waiting);
+        let unregained = self.unregained(share);
+        // The last request needs its whole part. With the part that is missing, it would never be regained.
+        let part_of_rate = |rate: Rate| {
+            let missing = u64::from(unregained) + u64::from(self.waiting);
+            (missing * u64::from(WHOLE) / u64::from(rate.requests().get())).min(WHOLE.into()) as u32
+        };
         let need = Limits {
-            rate: share.rate.map_or(0, |rate| {
-                let missing = self.unregained(share, rate) + f64::from(self.waiting);
-                (missing / f64::from(rate.requests().get()) * f64::from(WHOLE)).ceil() as u32
-            }),
+            rate: share.rate.map_or(0, part_of_rate),
             parallel: share.parallel.map_or(0, |limit| share_for(in_flight, limit)),
         };
         self.demand.sample(need, share.rate, now);
@@ -214,9 +217,9 @@ impl Usage {
         };
         let granted = self.granted().unwrap_or(Limits::both(equal));
         let open = share.parallel.map_or(0, |limit| share_for(self.in_flight, limit));
-        let used = share.rate.map_or(0, |rate| {
-            share_for(self.unregained(share, rate).ceil() as u32, rate.requests())
-        });
+        let used = share
+            .rate
+            .map_or(0, |rate| share_for(unregained, rate.requests()));
         let rate = LimitUse {
             demand: demand(need.rate, peak.rate),
             held: granted.rate.max(used),
@@ -238,8 +241,9 @@ impl Usage {
     }
 
     /// Returns the number of requests that the bucket has not yet regained.
-    fn unregained(&self, share: &Share, rate: Rate) -> f64 {
-        self.until_full.div_duration_f64(share.interval(rate))
+    fn unregained(&self, share: &Share) -> u32 {
+        let Some(rate) = share.rate else { return 0 };
+        self.until_full.div_duration_f64(share.interval(rate)).ceil() as u32
     }
 
     /// Lets the next sample show only the need since the last one.

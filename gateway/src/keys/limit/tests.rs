@@ -103,11 +103,16 @@ fn the_only_request_of_a_low_rate_needs_the_whole_share_until_it_is_regained() {
     let (share, mut usage) = (share(Some("1/s"), 0, 3), Usage::default());
     usage.start(&share, SECOND).unwrap();
     assert!(usage.is_short(SECOND));
-    assert!(usage.sample(&share, SECOND).unwrap().rate.demand >= WHOLE - 1);
+    assert_eq!(usage.sample(&share, SECOND).unwrap().rate.demand, WHOLE);
     usage.set_grants(&share, Limits::both(WHOLE), SECOND, SECOND);
     assert!(!usage.is_short(SECOND));
-    usage.forget_earlier_needs();
-    assert_eq!(usage.sample(&share, 2 * SECOND).unwrap().rate.demand, 0);
+    for (tenths, demand) in [(19, WHOLE), (20, 0)] {
+        usage.forget_earlier_needs();
+        assert_eq!(
+            usage.sample(&share, SECOND * tenths / 10).unwrap().rate.demand,
+            demand
+        );
+    }
     assert_eq!(usage.start(&share, 2 * SECOND), Ok(()));
 }
 
