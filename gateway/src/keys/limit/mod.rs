@@ -96,6 +96,8 @@ pub(super) struct Usage {
     /// Time until the bucket is full, on its own clock, as of `updated`.
     until_full: Duration,
     updated: Duration,
+    /// When the bucket would be full if this gateway had always had the whole rate.
+    whole_full_at: Duration,
     in_flight: u32,
     /// Number of requests that wait for a larger share.
     pub(super) waiting: u32,
@@ -111,10 +113,7 @@ impl Usage {
     /// Returns until when a request should wait for a larger share. Without a result, [`Self::start`] decides.
     pub(super) fn wait_until(&mut self, share: &Share, arrived: Duration, now: Duration) -> Option<Duration> {
         self.advance(share, now);
-        if self.check(share, self.granted()).is_ok() {
-            return None;
-        }
-        if self.check(share, Some(Limits::both(WHOLE))).is_err() {
+        if self.check(share).is_ok() || !self.fits_whole_limits(share, now) {
             return None;
         }
         let short_since = *self.short_since.get_or_insert(now);
@@ -130,7 +129,7 @@ impl Usage {
     /// Starts a request. A rejected request uses nothing, so that clients that retry too early still get their rate.
     pub(super) fn start(&mut self, share: &Share, now: Duration) -> Result<(), Exceeded> {
         self.advance(share, now);
-        let result = self.check(share, self.granted());
+        let result = self.check(share);
         let requests = &mut self.demand.requests;
         if let Err(exceeded) = result {
             match exceeded {
@@ -140,10 +139,13 @@ impl Usage {
             self.last_rejection = Some(now);
             return result;
         }
+        self.in_flight += 1;
+        requests.most_in_flight = requests.most_in_flight.max(self.in_flight);
         requests.started = requests.started.saturating_add(1);
         self.demand.last_start = now;
         if let Some(rate) = share.rate {
             self.until_full += share.interval(rate);
+            self.whole_full_at = self.whole_full_after_start(rate, now);
             // A share of less than one request would regain it too slowly for the next.
             let granted = self
                 .grant
@@ -152,13 +154,24 @@ impl Usage {
                 self.short_since.get_or_insert(now);
             }
         }
-        self.in_flight += 1;
-        requests.most_in_flight = requests.most_in_flight.max(self.in_flight);
         Ok(())
     }
 
-    /// Returns whether these shares allow another request. `None` is the equal ones.
-    fn check(&self, share: &Share, granted: Option<Limits<u32>>) -> Result<(), Exceeded> {
+    /// Returns whether another request would be allowed if this were the only gateway.
+    fn fits_whole_limits(&self, share: &Share, now: Duration) -> bool {
+        let fits_rate = |rate: Rate| self.whole_full_after_start(rate, now) <= now + rate.period();
+        share.gateways > 1
+            && share.parallel.is_none_or(|limit| self.in_flight < limit.get())
+            && share.rate.is_none_or(fits_rate)
+    }
+
+    fn whole_full_after_start(&self, rate: Rate, now: Duration) -> Duration {
+        self.whole_full_at.max(now) + rate.period() / rate.requests().get()
+    }
+
+    /// Returns whether the current shares allow another request.
+    fn check(&self, share: &Share) -> Result<(), Exceeded> {
+        let granted = self.granted();
         if let Some(limit) = share.parallel
             && self.in_flight >= share.part_of(limit, granted.map(|it| it.parallel))
         {

@@ -140,6 +140,19 @@ fn a_request_waits_only_if_a_larger_share_would_allow_it() {
 }
 
 #[test]
+fn a_request_waits_for_a_bucket_that_a_small_share_has_refilled_too_slowly() {
+    let (share, mut usage) = (share(Some("1/s"), 0, 3), Usage::default());
+    usage.start(&share, SECOND).unwrap();
+    let granted_at = SECOND * 12 / 10;
+    usage.set_grants(&share, Limits::both(WHOLE), granted_at, granted_at);
+    for (tenths, waits) in [(19, false), (20, true), (22, false)] {
+        let now = SECOND * tenths / 10;
+        assert_eq!(usage.wait_until(&share, now, now).is_some(), waits, "{tenths}");
+    }
+    assert_eq!(usage.start(&share, SECOND * 22 / 10), Ok(()));
+}
+
+#[test]
 fn further_requests_wait_only_after_the_leader_has_granted_what_the_key_needs() {
     let (share, mut usage) = (share(None, 10, 2), Usage::default());
     (0..5).for_each(|_| usage.start(&share, SECOND).unwrap());
