@@ -4,6 +4,7 @@ mod demand;
 mod exchange;
 mod limit;
 mod list;
+mod shortage;
 mod subprotocol;
 
 use std::collections::HashMap;

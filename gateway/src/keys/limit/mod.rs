@@ -14,15 +14,14 @@ use mosec_types::key_use::{LimitUse, Limits, WHOLE, equal_share};
 use mosec_types::{ApiKey, Rate};
 
 use super::demand::Demand;
+use super::shortage::Shortage;
 
 /// Validity of a share above the equal one. It outlasts one lost report.
 const LARGER_SHARE_TIME: Duration = Duration::from_secs(3);
 /// Validity of a smaller share. It outlasts the larger ones that the leader grants in the 3 s until it misses this gateway.
 const SMALLER_SHARE_TIME: Duration = Duration::from_secs(7);
-/// Time for which requests wait for a larger share. A share moves within about five reports ahead of their interval.
-const MAX_WAIT: Duration = Duration::from_millis(400);
-/// A key counts as beyond its limits for this long after a rejection.
-const REJECTION_MEMORY: Duration = Duration::from_secs(1);
+/// The least part of a request that counts as not yet regained. The share for a smaller one would shrink as fast as that part.
+const MIN_UNREGAINED: f64 = 0.25;
 
 /// The limits of a key, and the number of gateways that share them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,10 +100,7 @@ pub(super) struct Usage {
     in_flight: u32,
     /// Number of requests that wait for a larger share.
     pub(super) waiting: u32,
-    /// When a request has exceeded the share. Cleared once the leader grants what the key needs, which it never does for a key
-    /// beyond its limits. Only the first requests of such a key therefore wait.
-    short_since: Option<Duration>,
-    last_rejection: Option<Duration>,
+    shortage: Shortage,
     grant: Option<Grant>,
     demand: Demand,
 }
@@ -116,14 +112,12 @@ impl Usage {
         if self.check(share).is_ok() || !self.fits_whole_limits(share, now) {
             return None;
         }
-        let short_since = *self.short_since.get_or_insert(now);
-        let until = short_since.min(arrived) + MAX_WAIT;
-        (now < until).then_some(until)
+        self.shortage.wait_until(arrived, now)
     }
 
     /// Returns whether the share should move ahead of the regular reports.
     pub(super) fn is_short(&self, now: Duration) -> bool {
-        self.waiting > 0 || self.short_since.is_some_and(|since| now < since + MAX_WAIT)
+        self.waiting > 0 || self.shortage.is_urgent(now)
     }
 
     /// Starts a request. A rejected request uses nothing, so that clients that retry too early still get their rate.
@@ -136,7 +130,7 @@ impl Usage {
                 Exceeded::Rate { .. } => requests.has_exceeded.rate = true,
                 Exceeded::Parallel => requests.has_exceeded.parallel = true,
             }
-            self.last_rejection = Some(now);
+            self.shortage.record_rejection(now);
             return result;
         }
         self.in_flight += 1;
@@ -151,7 +145,7 @@ impl Usage {
                 .grant
                 .map_or(equal_share(share.gateways), |it| it.shares.rate);
             if u64::from(rate.requests().get()) * u64::from(granted) < u64::from(WHOLE) {
-                self.short_since.get_or_insert(now);
+                self.shortage.anticipate(now);
             }
         }
         Ok(())
@@ -208,10 +202,9 @@ impl Usage {
             .most_in_flight
             .max(self.in_flight + self.waiting);
         let unregained = self.unregained(share);
-        // The last request needs its whole part. With the part that is missing, it would never be regained.
         let part_of_rate = |rate: Rate| {
-            let missing = u64::from(unregained) + u64::from(self.waiting);
-            (missing * u64::from(WHOLE) / u64::from(rate.requests().get())).min(WHOLE.into()) as u32
+            let missing = (unregained + f64::from(self.waiting)) / f64::from(rate.requests().get());
+            (missing.min(1.0) * f64::from(WHOLE)) as u32
         };
         let need = Limits {
             rate: share.rate.map_or(0, part_of_rate),
@@ -232,7 +225,7 @@ impl Usage {
         let open = share.parallel.map_or(0, |limit| share_for(self.in_flight, limit));
         let used = share
             .rate
-            .map_or(0, |rate| share_for(unregained, rate.requests()));
+            .map_or(0, |rate| share_for(unregained.ceil() as u32, rate.requests()));
         let rate = LimitUse {
             demand: demand(need.rate, peak.rate),
             held: granted.rate.max(used),
@@ -247,16 +240,20 @@ impl Usage {
             held: equal,
         };
         if uses == Limits::both(unused) {
-            self.short_since = None;
             return None;
         }
         Some(uses)
     }
 
     /// Returns the number of requests that the bucket has not yet regained.
-    fn unregained(&self, share: &Share) -> u32 {
-        let Some(rate) = share.rate else { return 0 };
-        self.until_full.div_duration_f64(share.interval(rate)).ceil() as u32
+    fn unregained(&self, share: &Share) -> f64 {
+        match share.rate {
+            Some(rate) if !self.until_full.is_zero() => {
+                let requests = self.until_full.div_duration_f64(share.interval(rate));
+                requests.max(MIN_UNREGAINED)
+            }
+            _ => 0.0,
+        }
     }
 
     /// Lets the next sample show only the need since the last one.
@@ -280,10 +277,8 @@ impl Usage {
             reported_at,
         });
         let need = self.demand.need;
-        let is_met = need.rate <= granted.rate && need.parallel <= granted.parallel;
-        let is_beyond_limits = self.last_rejection.is_some_and(|at| now < at + REJECTION_MEMORY);
-        if is_met && !is_beyond_limits {
-            self.short_since = None;
+        if need.rate <= granted.rate && need.parallel <= granted.parallel {
+            self.shortage.end(now);
         }
     }
 

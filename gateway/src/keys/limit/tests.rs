@@ -3,6 +3,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
+use crate::keys::shortage::MAX_WAIT;
 
 fn share(rate: Option<&str>, parallel: u32, gateways: u32) -> Share {
     let key = ApiKey {
@@ -106,7 +107,7 @@ fn the_only_request_of_a_low_rate_needs_the_whole_share_until_it_is_regained() {
     assert_eq!(usage.sample(&share, SECOND).unwrap().rate.demand, WHOLE);
     usage.set_grants(&share, Limits::both(WHOLE), SECOND, SECOND);
     assert!(!usage.is_short(SECOND));
-    for (tenths, demand) in [(19, WHOLE), (20, 0)] {
+    for (tenths, demand) in [(19, WHOLE / 4), (20, 0)] {
         usage.forget_earlier_needs();
         assert_eq!(
             usage.sample(&share, SECOND * tenths / 10).unwrap().rate.demand,
@@ -159,21 +160,25 @@ fn further_requests_wait_only_after_the_leader_has_granted_what_the_key_needs() 
     assert!(usage.wait_until(&share, SECOND, SECOND).is_some());
     usage.waiting = 1;
     assert_eq!(usage.sample(&share, SECOND).unwrap().parallel.demand, WHOLE);
-    for (seconds, granted, waits) in [(2, 5, false), (2, 6, false), (4, 5, false), (6, 7, true)] {
-        let now = SECOND * seconds;
+    // Requests keep exceeding the share. A grant of six tenths would allow the waiting one.
+    for (tenths, granted, waits) in [(13, 5, true), (16, 5, false), (19, 6, true)] {
+        let now = SECOND * tenths / 10;
         usage.set_grants(&share, Limits::both(granted * WHOLE / 10), now, now);
-        // This ends with a rejection, after which the next grant is too early.
-        fill(&mut usage, &share, now);
-        assert_eq!(
-            usage.wait_until(&share, now, now).is_some(),
-            waits,
-            "{granted} at {seconds}"
-        );
-        assert_eq!(
-            usage.wait_until(&share, SECOND, now),
-            None,
-            "it has waited long enough"
-        );
+        usage.in_flight = granted;
+        assert_eq!(usage.wait_until(&share, now, now).is_some(), waits, "{tenths}");
+    }
+}
+
+#[test]
+fn no_request_waits_soon_after_a_rejection() {
+    let (share, mut usage) = (share(None, 10, 2), Usage::default());
+    (0..5).for_each(|_| usage.start(&share, SECOND).unwrap());
+    let until = usage.wait_until(&share, SECOND, SECOND).unwrap();
+    assert_eq!(usage.wait_until(&share, SECOND, until), None);
+    assert_eq!(usage.start(&share, until), Err(Exceeded::Parallel));
+    for (seconds, waits) in [(2, false), (3, true)] {
+        let now = SECOND * seconds;
+        assert_eq!(usage.wait_until(&share, now, now).is_some(), waits);
     }
 }
 
