@@ -207,7 +207,7 @@ prop_compose! {
             Just(WorkerState::Starting), Just(WorkerState::Ready), Just(WorkerState::BackOff),
             Just(WorkerState::Draining), Just(WorkerState::Replacing), Just(WorkerState::Overdue),
         ],
-        (pid, failing) in any::<(Option<u32>, Option<u32>)>(),
+        (pid, failing, flaky) in any::<(Option<u32>, Option<u32>, bool)>(),
         last_error in option::of(".{0,30}"),
         usage in any::<Option<(u64, u32)>>(),
         start in option::of((proptest::sample::select(&StartPhase::ALL[..]), millis(), ".{0,20}")),
@@ -215,7 +215,7 @@ prop_compose! {
         let start = start.map(|(phase, elapsed, last_line)| StartProgress { phase, elapsed, last_line });
         let stage = StageKey { revision: Revision(revision), stage: StageIndex(stage) };
         let usage = usage.map(|(memory_bytes, cpu_percent)| WorkerUsage { memory_bytes, cpu_percent });
-        WorkerStatus { stage, replica: ReplicaId(replica), state, pid, restarts, failed_starts, failing, last_error, usage, start }
+        WorkerStatus { stage, replica: ReplicaId(replica), state, pid, restarts, failed_starts, failing, flaky, last_error, usage, start }
     }
 }
 
