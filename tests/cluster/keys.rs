@@ -159,7 +159,7 @@ async fn count_limited(client: &Client, key: &str, requests: usize) -> anyhow::R
 #[tokio::test(flavor = "multi_thread")]
 async fn the_limits_of_a_key_follow_its_client_from_gateway_to_gateway() -> anyhow::Result<()> {
     let cluster = Cluster::start(Options::minimal().with_gateways(3)).await?;
-    let stage = r#"{name: model, worker: "timed:Remote", args: {millis: 1500}}"#;
+    let stage = r#"{name: model, worker: "timed:Remote", max_concurrency: 32, args: {millis: 1500}}"#;
     let settings = format!("keys: required\nstages:\n  - {stage}\n");
     cluster.deploy(&service_manifest("inference", &settings))?;
     let by_rate = create_key(&cluster, "--name by-rate --rate 12/s")?;

@@ -206,7 +206,7 @@ def test_a_flaky_replica_is_shown_although_its_overloaded_stage_needs_it(cluster
     stage = {"name": "model", "worker": "flaky:Timed", "replicas": 2}
     routes = [{"path": "/inference"}]
     cluster.deploy({"pipeline": "test", "source": SOURCE, "capacity": 12, "stages": [stage], "routes": routes})
-    with Load(*[lambda: fails(cluster.url)] * 11) as load:
+    with Load(*[lambda: int(fails(cluster.url))] * 11) as load:
         (tmp_path / "agent-2").write_text("flaky")
         (shown,) = load.wait_until(lambda: replicas(cluster, flaky=True), "a flaky replica")
         assert shown["node"] == "agent-2"
