@@ -23,11 +23,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::Config;
+use crate::jobs;
 use crate::listen::port::Ports;
 use crate::metrics::port::MetricsPort;
 use crate::server::Gateway;
 use crate::shared::Shared;
-use crate::{jobs, keys};
 
 /// Time between reports to the control plane, which uses them to evaluate rollouts and to show the state of
 /// gateways and nodes.
@@ -131,7 +131,9 @@ impl Service {
         tasks.spawn(stop_tasks.clone().run_until_cancelled_owned(find_address));
         let operators = jobs::serve_operators(self.gateway.shared.clone(), self.control.clone());
         tasks.spawn(stop_tasks.clone().run_until_cancelled_owned(operators));
-        let help = keys::help_other_gateways(self.gateway.shared.clone(), self.control.clone());
+        let shared = self.gateway.shared.clone();
+        let control = self.control.clone();
+        let help = async move { shared.keys.help_other_gateways(&control).await };
         tasks.spawn(stop_tasks.clone().run_until_cancelled_owned(help));
         tasks.spawn(report_periodically(
             self.control.clone(),

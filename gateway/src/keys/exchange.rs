@@ -1,7 +1,6 @@
 //! Exchanges the use of the limits for shares with the leader, and lets requests wait for these (ADR 26).
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_types::KeyName;
@@ -12,7 +11,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::limit::Exceeded;
 use super::{KeyState, Keys, KnownKey};
-use crate::shared::Shared;
 
 /// Delay of a report ahead of its interval, for each gateway of the cluster. The leader thus gets at most 200 per second.
 const REPORT_DELAY: Duration = Duration::from_millis(5);
@@ -110,6 +108,20 @@ impl Keys {
         self.exchange.responses.send_replace(());
     }
 
+    /// Offers unused shares whenever requests wait at a gateway. Runs until it is dropped.
+    pub(crate) async fn help_other_gateways(&self, control: &ControlClient) {
+        let mut responses = self.exchange.responses.subscribe();
+        // A report follows each new topology, so its response is a good time to count the gateways again.
+        while responses.wait_for(|()| self.gateway_count() > 1).await.is_ok() {
+            match control.next_waiting_keys().await {
+                Ok(names) if !names.is_empty() => self.offer_shares(names),
+                Err(ControlError::Rejected { .. }) => sleep(REJECTED_PAUSE).await,
+                // The call has already waited.
+                Ok(_) | Err(ControlError::Unavailable { .. }) => {}
+            }
+        }
+    }
+
     /// Reports soon what these keys need now, instead of what they have needed lately.
     fn offer_shares(&self, mut names: Vec<KeyName>) {
         names.sort_unstable();
@@ -123,20 +135,5 @@ impl Keys {
 
     fn gateway_count(&self) -> u32 {
         self.table.load().source.gateways
-    }
-}
-
-/// Offers unused shares whenever requests wait at a gateway. Runs until it is dropped.
-pub(crate) async fn help_other_gateways(shared: Arc<Shared>, control: ControlClient) {
-    let keys = &shared.keys;
-    let mut responses = keys.exchange.responses.subscribe();
-    // A report follows each new topology, so its response is a good time to count the gateways again.
-    while responses.wait_for(|()| keys.gateway_count() > 1).await.is_ok() {
-        match control.next_waiting_keys().await {
-            Ok(names) if !names.is_empty() => keys.offer_shares(names),
-            Err(ControlError::Rejected { .. }) => sleep(REJECTED_PAUSE).await,
-            // The call has already waited.
-            Ok(_) | Err(ControlError::Unavailable { .. }) => {}
-        }
     }
 }

@@ -23,7 +23,6 @@ use prometheus::{IntCounter, IntGauge};
 use tokio::time::Instant;
 
 use self::exchange::Exchange;
-pub(crate) use self::exchange::help_other_gateways;
 use self::limit::{Exceeded, Share, Usage};
 pub use self::list::{KeyListError, parse_key_list};
 use crate::access_log;
