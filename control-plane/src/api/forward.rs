@@ -17,6 +17,8 @@ use crate::access;
 use crate::raft::handle::ProposeError;
 use crate::state::{Command, Dedup, Model, Proposal, Reply};
 
+/// Time for which [`Api::poll`] waits. It must be well below the limit for an attempt of a call.
+const POLL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Time allowed for the connection, in addition to the leader's own time limit.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum length of the client name in a deduplication ID. Limits the size of the state.
@@ -66,6 +68,18 @@ impl Api {
         match tokio::time::timeout(self.handle.quorum_timeout, current).await {
             Ok(Ok(current)) => Ok(current.clone()),
             _ => Err(Status::unavailable("this member is behind the leader")),
+        }
+    }
+
+    /// Holds the call of a gateway until an `event` of the leader. Returns `None` if the gateway should call again.
+    pub(super) async fn poll<T>(&self, event: impl Future<Output = T>) -> Result<Option<T>, Failure> {
+        if self.handle.leading_term().is_none() {
+            return Err(Failure::NotLeader(self.handle.leader()));
+        }
+        let event = tokio::time::timeout(POLL_TIMEOUT, event);
+        match self.shutdown.run_until_cancelled(event).await {
+            Some(result) => Ok(result.ok()),
+            None => Err(Status::unavailable("this member is stopping").into()),
         }
     }
 

@@ -16,8 +16,6 @@ use crate::access;
 use crate::reports::jobs::JobProblem;
 use crate::state::Command;
 
-/// Time for which a gateway waits for a task. It must be well below the limit for an attempt of a call.
-const POLL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Longer than a gateway waits for its store, because its error says more.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Each command and each view of a console has one or two.
@@ -105,17 +103,8 @@ pub(super) async fn next_task(
     if let Some(result) = &request.result {
         api.job_tasks.finish(request.done, result);
     }
-    if api.handle.leading_term().is_none() {
-        return Err(Failure::NotLeader(api.handle.leader()));
-    }
-    match api
-        .shutdown
-        .run_until_cancelled(timeout(POLL_TIMEOUT, api.job_tasks.take()))
-        .await
-    {
-        Some(task) => Ok(proto::NextJobTaskResponse { task: task.ok() }),
-        None => Err(Status::unavailable("this member is stopping").into()),
-    }
+    let task = api.poll(api.job_tasks.take()).await?;
+    Ok(proto::NextJobTaskResponse { task })
 }
 
 async fn relay<Q: Call<Response = proto::JobsResponse>>(

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use mosec_types::KeyName;
-use mosec_types::key_use::{KeyShares, KeyUses, LimitUse, Limits, WHOLE, equal_share};
+use mosec_types::key_use::{KeyShare, KeyShares, KeyUse, KeyUses, LimitUse, Limits, equal_share, grant};
 
 use super::gateways::UNREACHABLE_AFTER;
 
@@ -16,7 +16,7 @@ use super::gateways::UNREACHABLE_AFTER;
 pub(crate) struct KeyReports {
     received: BTreeMap<String, Instant>,
     /// A gateway without an entry has no demand, and the equal share.
-    uses: BTreeMap<KeyName, BTreeMap<String, Limits<LimitUse>>>,
+    uses: BTreeMap<KeyName, BTreeMap<String, KeyUse>>,
 }
 
 impl KeyReports {
@@ -34,32 +34,28 @@ impl KeyReports {
         if !self.received.contains_key(run) || self.received.len() != gateways as usize {
             return Vec::new();
         }
-        let equal = equal_share(gateways);
-        let unused = LimitUse {
-            demand: 0,
-            held: equal,
-        };
+        let (equal, unused) = (equal_share(gateways), LimitUse::unused(gateways));
         let mut shares = Vec::new();
         for (key, uses) in &mut self.uses {
-            let share_of = |limit: fn(&Limits<LimitUse>) -> LimitUse| {
-                let others = uses
-                    .iter()
-                    .filter(|(other, _)| *other != run)
-                    .map(|(_, it)| limit(it));
-                let others = others
-                    .chain(std::iter::repeat(unused))
-                    .take(gateways as usize - 1);
-                grant(uses.get(run).map_or(unused, limit), others, equal)
+            let others = uses.iter().filter(|(other, _)| *other != run).map(|(_, it)| it);
+            let share_of = |limit: fn(&KeyUse) -> LimitUse| {
+                let others = others.clone().map(limit).chain(std::iter::repeat(unused));
+                let own = uses.get(run).map_or(unused, limit);
+                grant(own, others.take(gateways as usize - 1), equal)
             };
-            let (rate, parallel) = (share_of(|it| it.rate), share_of(|it| it.parallel));
-            if let Some(own) = uses.get_mut(run) {
+            let (rate, parallel) = (share_of(|it| it.limits.rate), share_of(|it| it.limits.parallel));
+            let share = KeyShare {
+                limits: Limits { rate, parallel },
+                unregained_elsewhere: others.map(|it| it.unregained).fold(0, u32::saturating_add),
+            };
+            if let Some(KeyUse { limits: own, .. }) = uses.get_mut(run) {
                 // The response may be lost, so the gateway has either share until its next report.
                 own.rate.held = own.rate.held.max(rate);
                 own.parallel.held = own.parallel.held.max(parallel);
             } else if [rate, parallel] == [equal; 2] {
                 continue;
             }
-            shares.push((key.clone(), Limits { rate, parallel }));
+            shares.push((key.clone(), share));
         }
         shares
     }
@@ -77,43 +73,17 @@ impl KeyReports {
         });
         let Some(own) = own else { return };
         self.received.insert(run.into(), now);
-        for (key, limits) in own {
-            self.uses.entry(key).or_default().insert(run.into(), limits);
+        for (key, key_use) in own {
+            self.uses.entry(key).or_default().insert(run.into(), key_use);
         }
     }
-}
-
-/// Returns the share of one gateway. Those that need more than the `equal` share get what the others do not need of theirs.
-fn grant(own: LimitUse, others: impl Iterator<Item = LimitUse> + Clone, equal: u32) -> u32 {
-    // Up to half as much again, as far as the limit has room, lets each demand grow between two reports.
-    let demands = others.clone().chain([own]).map(|it| u64::from(it.demand));
-    let whole = u64::from(WHOLE);
-    let all_demand = demands.sum::<u64>().clamp((whole * 2).div_ceil(3), whole);
-    let wanted = |it: LimitUse| u64::from(it.demand) * whole / all_demand;
-    let lack = |it: LimitUse| {
-        if it.demand > equal {
-            wanted(it) - u64::from(equal)
-        } else {
-            0
-        }
-    };
-    let surplus = |it: LimitUse| u64::from(equal).saturating_sub(wanted(it));
-    let (mut all_lack, mut all_surplus, mut free) = (lack(own), surplus(own), WHOLE);
-    for other in others {
-        all_lack += lack(other);
-        all_surplus += surplus(other);
-        free = free.saturating_sub(other.held);
-    }
-    let moved = all_lack.min(all_surplus);
-    let gained = moved * lack(own) / all_lack.max(1);
-    let given = (moved * surplus(own)).div_ceil(all_surplus.max(1));
-    (u64::from(equal) + gained - given).min(free.into()) as u32
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
+    use mosec_types::key_use::WHOLE;
     use rand::rngs::SmallRng;
     use rand::{Rng as _, SeedableRng as _};
 
@@ -138,24 +108,25 @@ mod tests {
 
         /// Sends the report of a gateway, and returns the share in the response.
         fn report(&mut self, gateway: usize) -> Option<u32> {
+            let Limits { rate, parallel } = self.exchange(gateway)?.limits;
+            assert_eq!(rate, parallel);
+            Some(rate)
+        }
+
+        fn exchange(&mut self, gateway: usize) -> Option<KeyShare> {
             let (it, count) = (self.gateways[gateway], self.gateways.len() as u32);
             let is_used = it.demand > 0 || it.held != equal_share(count);
-            let uses = is_used.then(|| {
-                (
-                    "app".parse().unwrap(),
-                    Limits {
-                        rate: it,
-                        parallel: it,
-                    },
-                )
-            });
+            let key_use = KeyUse {
+                limits: Limits::both(it),
+                unregained: it.demand,
+            };
+            let uses = is_used.then(|| ("app".parse().unwrap(), key_use));
             let uses = Some(Vec::from_iter(uses));
             let (_, share) = self
                 .leader
                 .exchange(&gateway.to_string(), uses, count, self.now)
                 .pop()?;
-            assert_eq!(share.rate, share.parallel);
-            Some(share.rate)
+            Some(share)
         }
 
         /// Returns the shares after four reports of each gateway.
@@ -183,6 +154,14 @@ mod tests {
             let [demands, expected] = [demands, expected].map(|it| it.map(|percent| percent * (WHOLE / 100)));
             assert_eq!(Cluster::new(&demands).settle(), expected, "{demands:?}");
         }
+    }
+
+    #[test]
+    fn a_gateway_learns_what_the_others_have_not_regained() {
+        let mut cluster = Cluster::new(&[1, 20, 300]);
+        cluster.settle();
+        let sums = [0, 1, 2].map(|gateway| cluster.exchange(gateway).unwrap().unregained_elsewhere);
+        assert_eq!(sums, [320, 301, 21]);
     }
 
     #[test]

@@ -1,17 +1,13 @@
 //! Fetches the operations of `mosectl jobs` from the control plane, and runs them in the store (ADR 83).
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use mosec_jobs::operate::{Access, Answer, Operation};
-use mosec_wire::control::{ControlClient, ControlError, proto};
+use mosec_wire::control::{ControlClient, proto};
 
 use crate::job_store::JobStore;
 use crate::shared::Shared;
-
-/// Members of 0.3.0 reject the call, and log each attempt.
-const REJECTED_PAUSE: Duration = Duration::from_secs(10);
 
 /// Runs until it is dropped, unless the gateway has no store.
 pub(crate) async fn serve_operators(shared: Arc<Shared>, control: ControlClient) {
@@ -29,9 +25,8 @@ pub(crate) async fn serve_operators(shared: Arc<Shared>, control: ControlClient)
                     ..Default::default()
                 }));
             }
-            Err(ControlError::Rejected { .. }) => tokio::time::sleep(REJECTED_PAUSE).await,
-            // The call has already waited.
-            Ok(None) | Err(ControlError::Unavailable { .. }) => {}
+            Ok(None) => {}
+            Err(error) => error.pause_polling().await,
         }
     }
 }

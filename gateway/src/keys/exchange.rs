@@ -5,17 +5,15 @@ use std::time::Duration;
 
 use mosec_types::KeyName;
 use mosec_types::key_use::{KeyShares, KeyUses};
-use mosec_wire::control::{ControlClient, ControlError};
+use mosec_wire::control::ControlClient;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::limit::Exceeded;
+use super::limit::{Admission, Exceeded};
 use super::{KeyState, Keys, KnownKey};
 
 /// Delay of a report ahead of its interval, for each gateway of the cluster. The leader thus gets at most 200 per second.
 const REPORT_DELAY: Duration = Duration::from_millis(5);
-/// Members of 0.4.0 reject the call, and log each attempt.
-const REJECTED_PAUSE: Duration = Duration::from_secs(10);
 
 /// Connects waiting requests with the task that sends the reports.
 #[derive(Default)]
@@ -26,7 +24,7 @@ pub(super) struct Exchange {
 }
 
 impl Exchange {
-    pub(super) fn request_report(&self) {
+    fn request_report(&self) {
         self.report_due.notify_one();
     }
 }
@@ -48,23 +46,29 @@ impl Drop for Waiting<'_> {
 }
 
 impl Keys {
+    /// Makes one attempt to start a request. `arrived`: when it has begun to wait.
+    pub(super) fn admit(&self, known: &KnownKey, arrived: Option<Duration>) -> Admission {
+        // The clock is read after locking, so that the times of a key never decrease.
+        let mut usage = known.state.usage.lock();
+        let now = self.started.elapsed();
+        let admission = usage.admit(&known.share, arrived.unwrap_or(now), now);
+        if usage.is_short(now) {
+            self.exchange.request_report();
+        }
+        admission
+    }
+
     /// Starts a request as soon as the share of this gateway allows it, or rejects it if no larger share comes.
     pub(super) async fn wait_for_share(&self, known: &KnownKey) -> Result<(), Exceeded> {
         let arrived = self.started.elapsed();
         let _waiting = Waiting::new(&known.state);
         let mut responses = self.exchange.responses.subscribe();
         loop {
-            let until = {
-                let mut usage = known.state.usage.lock();
-                let now = self.started.elapsed();
-                match usage.wait_until(&known.share, arrived, now) {
-                    Some(until) => until,
-                    None => return usage.start(&known.share, now),
-                }
-            };
-            self.exchange.request_report();
-            // The next round decides in both cases.
-            let _ = timeout_at(self.started + until, responses.changed()).await;
+            match self.admit(known, Some(arrived)) {
+                Admission::Decided(started) => return started,
+                // The next attempt follows in both cases.
+                Admission::Waits { until } => _ = timeout_at(self.started + until, responses.changed()).await,
+            }
         }
     }
 
@@ -81,8 +85,8 @@ impl Keys {
         for known in self.table.load().entries.values() {
             let mut usage = known.state.usage.lock();
             let now = self.started.elapsed();
-            if let Some(limits) = usage.sample(&known.share, now) {
-                uses.push((known.key.name.clone(), limits));
+            if let Some(key_use) = usage.sample(&known.share, now) {
+                uses.push((known.key.name.clone(), key_use));
             }
             if usage.is_short(now) {
                 waiting.push(known.key.name.clone());
@@ -114,10 +118,9 @@ impl Keys {
         // A report follows each new topology, so its response is a good time to count the gateways again.
         while responses.wait_for(|()| self.gateway_count() > 1).await.is_ok() {
             match control.next_waiting_keys().await {
-                Ok(names) if !names.is_empty() => self.offer_shares(names),
-                Err(ControlError::Rejected { .. }) => sleep(REJECTED_PAUSE).await,
-                // The call has already waited.
-                Ok(_) | Err(ControlError::Unavailable { .. }) => {}
+                Ok(names) if names.is_empty() => {}
+                Ok(names) => self.offer_shares(names),
+                Err(error) => error.pause_polling().await,
             }
         }
     }

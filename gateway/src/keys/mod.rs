@@ -23,7 +23,7 @@ use prometheus::{IntCounter, IntGauge};
 use tokio::time::Instant;
 
 use self::exchange::Exchange;
-use self::limit::{Exceeded, Share, Usage};
+use self::limit::{Admission, Exceeded, Share, Usage};
 pub use self::list::{KeyListError, parse_key_list};
 use crate::access_log;
 
@@ -297,23 +297,10 @@ impl Keys {
 
     /// Applies the limits of a key to a new request. It may wait a moment for the unused shares of other gateways.
     pub(crate) async fn start(&self, known: &KnownKey) -> Result<KeyPermit, Rejection> {
-        let KnownKey { key, share, state } = known;
-        let decided = {
-            // The clock is read after locking, so that the times of a key never decrease.
-            let mut usage = state.usage.lock();
-            let now = self.started.elapsed();
-            let decided = match usage.wait_until(share, now, now) {
-                Some(_) => None,
-                None => Some(usage.start(share, now)),
-            };
-            if usage.is_short(now) {
-                self.exchange.request_report();
-            }
-            decided
-        };
-        let started = match decided {
-            Some(started) => started,
-            None => Box::pin(self.wait_for_share(known)).await,
+        let KnownKey { key, state, .. } = known;
+        let started = match self.admit(known, None) {
+            Admission::Decided(started) => started,
+            Admission::Waits { .. } => Box::pin(self.wait_for_share(known)).await,
         };
         match started {
             Ok(()) => {

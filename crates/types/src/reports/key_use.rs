@@ -1,4 +1,4 @@
-//! The use of the limits of API keys at a gateway, from which the leader derives its shares (ADR 26).
+//! The use of the limits of API keys at a gateway, and the share that the leader derives from it (ADR 26).
 
 use crate::id::KeyName;
 
@@ -6,9 +6,25 @@ use crate::id::KeyName;
 pub const WHOLE: u32 = 1_000_000;
 
 /// The keys that a gateway has recently used, or of which it does not have the equal share.
-pub type KeyUses = Vec<(KeyName, Limits<LimitUse>)>;
+pub type KeyUses = Vec<(KeyName, KeyUse)>;
 /// The shares that the leader grants to one gateway.
-pub type KeyShares = Vec<(KeyName, Limits<u32>)>;
+pub type KeyShares = Vec<(KeyName, KeyShare)>;
+
+/// The use of one key at one gateway.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KeyUse {
+    pub limits: Limits<LimitUse>,
+    /// The part of the rate that its bucket has not yet regained.
+    pub unregained: u32,
+}
+
+/// The response of the leader for one key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KeyShare {
+    pub limits: Limits<u32>,
+    /// The sum of [`KeyUse::unregained`] at the other gateways.
+    pub unregained_elsewhere: u32,
+}
 
 /// A value for each limit of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -29,13 +45,50 @@ impl<T: Copy> Limits<T> {
 /// The use of one limit at one gateway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LimitUse {
-    /// The share that recent requests have needed, including waiting and rejected ones.
+    /// The share that recent requests have needed, including waiting ones. A rejected one asks for the whole limit.
     pub demand: u32,
     /// The share that other gateways must not get: the current one, or more while earlier requests are open or not regained.
     pub held: u32,
 }
 
+impl LimitUse {
+    /// Returns the use at a gateway that has no demand, and the equal share.
+    pub fn unused(gateways: u32) -> Self {
+        Self {
+            demand: 0,
+            held: equal_share(gateways),
+        }
+    }
+}
+
 /// Returns the share of a gateway to which the leader has granted no other.
 pub fn equal_share(gateways: u32) -> u32 {
     WHOLE / gateways.max(1)
+}
+
+/// Returns the share of one gateway. Those that need more than the `equal` share get what the others do not need of theirs.
+pub fn grant(own: LimitUse, others: impl Iterator<Item = LimitUse> + Clone, equal: u32) -> u32 {
+    // Up to half as much again, as far as the limit has room, lets each demand grow between two reports.
+    let demands = others.clone().chain([own]).map(|it| u64::from(it.demand));
+    let whole = u64::from(WHOLE);
+    let all_demand = demands.sum::<u64>().clamp((whole * 2).div_ceil(3), whole);
+    let wanted = |it: LimitUse| u64::from(it.demand) * whole / all_demand;
+    let lack = |it: LimitUse| {
+        if it.demand > equal {
+            wanted(it) - u64::from(equal)
+        } else {
+            0
+        }
+    };
+    let surplus = |it: LimitUse| u64::from(equal).saturating_sub(wanted(it));
+    let (mut all_lack, mut all_surplus, mut free) = (lack(own), surplus(own), WHOLE);
+    for other in others {
+        all_lack += lack(other);
+        all_surplus += surplus(other);
+        free = free.saturating_sub(other.held);
+    }
+    let moved = all_lack.min(all_surplus);
+    let gained = moved * lack(own) / all_lack.max(1);
+    let given = (moved * surplus(own)).div_ceil(all_surplus.max(1));
+    (u64::from(equal) + gained - given).min(free.into()) as u32
 }

@@ -71,6 +71,17 @@ pub enum ControlError {
     },
 }
 
+impl ControlError {
+    /// Waits until a loop that polls the leader should call again. An unavailable control plane has already delayed the call.
+    pub async fn pause_polling(&self) {
+        // Members of earlier releases reject calls that they do not know, and log each attempt.
+        const REJECTED_PAUSE: Duration = Duration::from_secs(10);
+        if matches!(self, Self::Rejected { .. }) {
+            tokio::time::sleep(REJECTED_PAUSE).await;
+        }
+    }
+}
+
 /// Client of the control plane. Cloning it is cheap.
 #[derive(Clone)]
 pub struct ControlClient {

@@ -7,12 +7,17 @@
 //!
 //! A request that exceeds the share, but not the whole limit, waits a moment for a larger grant.
 
-use std::num::NonZeroU32;
+mod share;
+#[cfg(test)]
+mod tests;
+
 use std::time::Duration;
 
-use mosec_types::key_use::{LimitUse, Limits, WHOLE, equal_share};
-use mosec_types::{ApiKey, Rate};
+use mosec_types::Rate;
+use mosec_types::key_use::{KeyShare, KeyUse, LimitUse, Limits, WHOLE, equal_share};
 
+pub(super) use self::share::Share;
+use self::share::{share_for, share_of_rate, whole_interval};
 use super::demand::Demand;
 use super::shortage::Shortage;
 
@@ -20,66 +25,14 @@ use super::shortage::Shortage;
 const LARGER_SHARE_TIME: Duration = Duration::from_secs(3);
 /// Validity of a smaller share. It outlasts the larger ones that the leader grants in the 3 s until it misses this gateway.
 const SMALLER_SHARE_TIME: Duration = Duration::from_secs(7);
-/// The least part of a request that counts as not yet regained. The share for a smaller one would shrink as fast as that part.
-const MIN_UNREGAINED: f64 = 0.25;
-
-/// The limits of a key, and the number of gateways that share them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Share {
-    rate: Option<Rate>,
-    parallel: Option<NonZeroU32>,
-    gateways: u32,
-}
 
 /// Shares that replace the equal ones for some seconds.
 #[derive(Debug, Clone, Copy)]
 struct Grant {
     shares: Limits<u32>,
+    /// The part of the rate that the other gateways have not yet regained.
+    unregained_elsewhere: u32,
     reported_at: Duration,
-}
-
-/// Numbers of requests are rounded up, and are at least 1, so that every gateway accepts some.
-impl Share {
-    pub(super) fn new(key: &ApiKey, gateways: NonZeroU32) -> Self {
-        Self {
-            rate: key.rate,
-            parallel: key.parallel,
-            gateways: gateways.get(),
-        }
-    }
-
-    /// Returns the time in which the bucket regains one request, on its own clock.
-    fn interval(&self, rate: Rate) -> Duration {
-        rate.period() * self.gateways / rate.requests().get()
-    }
-
-    /// Returns the speed of the bucket's clock.
-    fn speed(&self, granted: u32) -> f64 {
-        f64::from(granted) * f64::from(self.gateways) / f64::from(WHOLE)
-    }
-
-    /// Returns the part of a limit that a share allows. `None` is the equal share.
-    fn part_of(&self, limit: NonZeroU32, granted: Option<u32>) -> u32 {
-        let part = match granted {
-            None => limit.get().div_ceil(self.gateways),
-            Some(share) => (u64::from(limit.get()) * u64::from(share)).div_ceil(WHOLE.into()) as u32,
-        };
-        part.max(1)
-    }
-
-    /// Returns the time in which an empty bucket fills, on its own clock.
-    fn bucket_size(&self, rate: Rate, granted: Option<u32>) -> Duration {
-        self.interval(rate) * self.part_of(rate.requests(), granted)
-    }
-}
-
-/// Returns the smallest share of a limit that allows this number of requests.
-fn share_for(requests: u32, limit: NonZeroU32) -> u32 {
-    if requests <= 1 {
-        return 0;
-    }
-    let too_small = u64::from(requests - 1) * u64::from(WHOLE) / u64::from(limit.get());
-    (too_small + 1).min(WHOLE.into()) as u32
 }
 
 /// The limit that a request would exceed.
@@ -87,6 +40,14 @@ fn share_for(requests: u32, limit: NonZeroU32) -> u32 {
 pub(super) enum Exceeded {
     Rate { retry_after: Duration },
     Parallel,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Admission {
+    /// The request has started, or is rejected.
+    Decided(Result<(), Exceeded>),
+    /// It needs another attempt after the next grant, or at this time.
+    Waits { until: Duration },
 }
 
 /// Use of a key at this gateway. Times count from any fixed start.
@@ -106,13 +67,18 @@ pub(super) struct Usage {
 }
 
 impl Usage {
-    /// Returns until when a request should wait for a larger share. Without a result, [`Self::start`] decides.
-    pub(super) fn wait_until(&mut self, share: &Share, arrived: Duration, now: Duration) -> Option<Duration> {
+    /// Starts a request, rejects it, or lets it wait for a larger share. `arrived`: the time of its first attempt.
+    pub(super) fn admit(&mut self, share: &Share, arrived: Duration, now: Duration) -> Admission {
         self.advance(share, now);
-        if self.check(share).is_ok() || !self.fits_whole_limits(share, now) {
-            return None;
+        let result = self.check(share);
+        if result.is_err()
+            && self.fits_whole_limits(share)
+            && let Some(until) = self.shortage.wait_until(arrived, now)
+        {
+            return Admission::Waits { until };
         }
-        self.shortage.wait_until(arrived, now)
+        self.record(share, result, now);
+        Admission::Decided(result)
     }
 
     /// Returns whether the share should move ahead of the regular reports.
@@ -120,10 +86,8 @@ impl Usage {
         self.waiting > 0 || self.shortage.is_urgent(now)
     }
 
-    /// Starts a request. A rejected request uses nothing, so that clients that retry too early still get their rate.
-    pub(super) fn start(&mut self, share: &Share, now: Duration) -> Result<(), Exceeded> {
-        self.advance(share, now);
-        let result = self.check(share);
+    /// Records the decision on a request. A rejected one uses nothing, so that clients that retry too early still get their rate.
+    fn record(&mut self, share: &Share, result: Result<(), Exceeded>, now: Duration) {
         let requests = &mut self.demand.requests;
         if let Err(exceeded) = result {
             match exceeded {
@@ -131,7 +95,7 @@ impl Usage {
                 Exceeded::Parallel => requests.has_exceeded.parallel = true,
             }
             self.shortage.record_rejection(now);
-            return result;
+            return;
         }
         self.in_flight += 1;
         requests.most_in_flight = requests.most_in_flight.max(self.in_flight);
@@ -139,7 +103,7 @@ impl Usage {
         self.demand.last_start = now;
         if let Some(rate) = share.rate {
             self.until_full += share.interval(rate);
-            self.whole_full_at = self.whole_full_after_start(rate, now);
+            self.whole_full_at = self.whole_full_after_start(rate);
             // A share of less than one request would regain it too slowly for the next.
             let granted = self
                 .grant
@@ -148,19 +112,18 @@ impl Usage {
                 self.shortage.anticipate(now);
             }
         }
-        Ok(())
     }
 
     /// Returns whether another request would be allowed if this were the only gateway.
-    fn fits_whole_limits(&self, share: &Share, now: Duration) -> bool {
-        let fits_rate = |rate: Rate| self.whole_full_after_start(rate, now) <= now + rate.period();
+    fn fits_whole_limits(&self, share: &Share) -> bool {
+        let fits_rate = |rate: Rate| self.time_until_room_alone(rate).is_zero();
         share.gateways > 1
             && share.parallel.is_none_or(|limit| self.in_flight < limit.get())
             && share.rate.is_none_or(fits_rate)
     }
 
-    fn whole_full_after_start(&self, rate: Rate, now: Duration) -> Duration {
-        self.whole_full_at.max(now) + rate.period() / rate.requests().get()
+    fn whole_full_after_start(&self, rate: Rate) -> Duration {
+        self.whole_full_at.max(self.updated) + whole_interval(rate)
     }
 
     /// Returns whether the current shares allow another request.
@@ -178,10 +141,28 @@ impl Usage {
         if wait.is_zero() {
             return Ok(());
         }
-        // A smaller share ends soon, because this request counts as demand.
-        let speed = granted.map(|it| share.speed(it)).filter(|&it| it > 1.0);
-        let retry_after = speed.map_or(wait, |speed| wait.div_f64(speed));
+        let retry_after = self.time_until_room(share, rate).unwrap_or_else(|| {
+            // A smaller share ends soon, because this request counts as demand.
+            let speed = granted.map(|it| share.speed(it)).filter(|&it| it > 1.0);
+            speed.map_or(wait, |speed| wait.div_f64(speed))
+        });
         Err(Exceeded::Rate { retry_after })
+    }
+
+    /// Returns the time until the whole rate allows another request. `None` if it does now, as far as this gateway knows.
+    fn time_until_room(&self, share: &Share, rate: Rate) -> Option<Duration> {
+        let alone = self.time_until_room_alone(rate);
+        let excess = |all: f64| all - f64::from(rate.requests().get() - 1);
+        let excess = self.unregained_everywhere(share, rate).map_or(0.0, excess);
+        let together = whole_interval(rate).mul_f64(excess.max(0.0));
+        Some(alone.max(together)).filter(|it| !it.is_zero())
+    }
+
+    /// The same if this were the only gateway.
+    fn time_until_room_alone(&self, rate: Rate) -> Duration {
+        let size = whole_interval(rate) * rate.requests().get();
+        self.whole_full_after_start(rate)
+            .saturating_sub(self.updated + size)
     }
 
     fn granted(&self) -> Option<Limits<u32>> {
@@ -194,20 +175,15 @@ impl Usage {
     }
 
     /// Returns the use of the limits, or `None` if the key has no demand and equal shares.
-    pub(super) fn sample(&mut self, share: &Share, now: Duration) -> Option<Limits<LimitUse>> {
+    pub(super) fn sample(&mut self, share: &Share, now: Duration) -> Option<KeyUse> {
         self.advance(share, now);
         let in_flight = self
             .demand
             .requests
             .most_in_flight
             .max(self.in_flight + self.waiting);
-        let unregained = self.unregained(share);
-        let part_of_rate = |rate: Rate| {
-            let missing = (unregained + f64::from(self.waiting)) / f64::from(rate.requests().get());
-            (missing.min(1.0) * f64::from(WHOLE)) as u32
-        };
         let need = Limits {
-            rate: share.rate.map_or(0, part_of_rate),
+            rate: share.rate.map_or(0, |rate| self.need_of_rate(share, rate)),
             parallel: share.parallel.map_or(0, |limit| share_for(in_flight, limit)),
         };
         self.demand.sample(need, share.rate, now);
@@ -223,37 +199,52 @@ impl Usage {
         };
         let granted = self.granted().unwrap_or(Limits::both(equal));
         let open = share.parallel.map_or(0, |limit| share_for(self.in_flight, limit));
-        let used = share
-            .rate
-            .map_or(0, |rate| share_for(unregained.ceil() as u32, rate.requests()));
         let rate = LimitUse {
             demand: demand(need.rate, peak.rate),
-            held: granted.rate.max(used),
+            held: granted.rate.max(self.used_share(share)),
         };
         let parallel = LimitUse {
             demand: demand(need.parallel, peak.parallel),
             held: granted.parallel.max(open),
         };
-        let uses = Limits { rate, parallel };
-        let unused = LimitUse {
-            demand: 0,
-            held: equal,
-        };
-        if uses == Limits::both(unused) {
+        let limits = Limits { rate, parallel };
+        if limits == Limits::both(LimitUse::unused(share.gateways)) {
             return None;
         }
-        Some(uses)
+        let unregained = share
+            .rate
+            .map_or(0, |rate| share_of_rate(rate, self.unregained(share, rate)));
+        Some(KeyUse { limits, unregained })
+    }
+
+    /// Returns the share for the requests that wait, or are not yet regained.
+    fn need_of_rate(&self, share: &Share, rate: Rate) -> u32 {
+        let own = self.unregained(share, rate);
+        let need = share_of_rate(rate, own + f64::from(self.waiting)).min(WHOLE);
+        match self.unregained_everywhere(share, rate) {
+            // While the rate has no room, the buckets need all of it to regain their requests in the announced time.
+            Some(all) if all > f64::from(rate.requests().get() - 1) => {
+                need.max((own / all * f64::from(WHOLE)) as u32)
+            }
+            _ => need,
+        }
     }
 
     /// Returns the number of requests that the bucket has not yet regained.
-    fn unregained(&self, share: &Share) -> f64 {
-        match share.rate {
-            Some(rate) if !self.until_full.is_zero() => {
-                let requests = self.until_full.div_duration_f64(share.interval(rate));
-                requests.max(MIN_UNREGAINED)
-            }
-            _ => 0.0,
-        }
+    fn unregained(&self, share: &Share, rate: Rate) -> f64 {
+        self.until_full.div_duration_f64(share.interval(rate))
+    }
+
+    /// The same for all gateways. Only a grant says this.
+    fn unregained_everywhere(&self, share: &Share, rate: Rate) -> Option<f64> {
+        let elsewhere = f64::from(self.grant?.unregained_elsewhere) / f64::from(WHOLE);
+        Some(self.unregained(share, rate) + elsewhere * f64::from(rate.requests().get()))
+    }
+
+    /// Returns the share that the bucket holds because of these requests.
+    fn used_share(&self, share: &Share) -> u32 {
+        let used = |rate: Rate| share_for(self.unregained(share, rate).ceil() as u32, rate.requests());
+        share.rate.map_or(0, used)
     }
 
     /// Lets the next sample show only the need since the last one.
@@ -267,24 +258,29 @@ impl Usage {
     pub(super) fn set_grants(
         &mut self,
         share: &Share,
-        granted: Limits<u32>,
+        granted: KeyShare,
         reported_at: Duration,
         now: Duration,
     ) {
         self.advance(share, now);
         self.grant = Some(Grant {
-            shares: granted,
+            shares: granted.limits,
+            unregained_elsewhere: granted.unregained_elsewhere,
             reported_at,
         });
         let need = self.demand.need;
-        if need.rate <= granted.rate && need.parallel <= granted.parallel {
+        if need.rate <= granted.limits.rate && need.parallel <= granted.limits.parallel {
             self.shortage.end(now);
         }
     }
 
     /// Fills the bucket, and ends the shares that have expired.
     fn advance(&mut self, share: &Share, now: Duration) {
-        if let Some(Grant { shares, reported_at }) = self.grant
+        if let Some(
+            grant @ Grant {
+                shares, reported_at, ..
+            },
+        ) = self.grant
             && now >= reported_at + LARGER_SHARE_TIME
         {
             self.refill(share, reported_at + LARGER_SHARE_TIME);
@@ -293,7 +289,7 @@ impl Usage {
                 rate: shares.rate.min(equal),
                 parallel: shares.parallel.min(equal),
             };
-            self.grant = Some(Grant { shares, reported_at });
+            self.grant = Some(Grant { shares, ..grant });
             if now >= reported_at + SMALLER_SHARE_TIME {
                 self.refill(share, reported_at + SMALLER_SHARE_TIME);
                 self.end_grant(share, shares);
@@ -316,12 +312,14 @@ impl Usage {
     fn refill(&mut self, share: &Share, until: Duration) {
         let mut elapsed = until.saturating_sub(self.updated);
         self.updated += elapsed;
-        if let Some(granted) = self.granted() {
-            elapsed = elapsed.mul_f64(share.speed(granted.rate));
+        if let Some(grant) = self.grant {
+            let mut held = grant.shares.rate;
+            // The leader grants a used share to no other gateway, so the rate would otherwise lose it.
+            if self.updated <= grant.reported_at + LARGER_SHARE_TIME {
+                held = held.max(self.used_share(share));
+            }
+            elapsed = elapsed.mul_f64(share.speed(held));
         }
         self.until_full = self.until_full.saturating_sub(elapsed);
     }
 }
-
-#[cfg(test)]
-mod tests;

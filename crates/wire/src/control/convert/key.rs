@@ -4,7 +4,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use mosec_types::key::MAX_KEYS;
-use mosec_types::key_use::{KeyUses, LimitUse, Limits, WHOLE};
+use mosec_types::key_use::{KeyShare, KeyUse, KeyUses, LimitUse, Limits, WHOLE};
 use mosec_types::{ApiKey, KeyName, KeySet};
 
 use super::{ConvertError, convert_all, parse};
@@ -67,14 +67,16 @@ pub(super) fn keys_from_proto(message: proto::KeySet) -> Result<Arc<KeySet>, Con
     }))
 }
 
-impl From<&(KeyName, Limits<LimitUse>)> for proto::KeyUse {
-    fn from((name, Limits { rate, parallel }): &(KeyName, Limits<LimitUse>)) -> Self {
+impl From<&(KeyName, KeyUse)> for proto::KeyUse {
+    fn from((name, key_use): &(KeyName, KeyUse)) -> Self {
+        let Limits { rate, parallel } = key_use.limits;
         Self {
             name: name.to_string(),
             rate_demand: rate.demand,
             rate_held: rate.held,
             parallel_demand: parallel.demand,
             parallel_held: parallel.held,
+            unregained: key_use.unregained,
         }
     }
 }
@@ -89,26 +91,35 @@ impl proto::KeyUses {
         let keys = self.keys.iter().take(MAX_KEYS).filter_map(|key| {
             let rate = limit(key.rate_demand, key.rate_held);
             let parallel = limit(key.parallel_demand, key.parallel_held);
-            Some((key.name.parse().ok()?, Limits { rate, parallel }))
+            let key_use = KeyUse {
+                limits: Limits { rate, parallel },
+                unregained: key.unregained,
+            };
+            Some((key.name.parse().ok()?, key_use))
         });
         keys.collect()
     }
 }
 
-impl From<(KeyName, Limits<u32>)> for proto::KeyShare {
-    fn from((name, Limits { rate, parallel }): (KeyName, Limits<u32>)) -> Self {
+impl From<(KeyName, KeyShare)> for proto::KeyShare {
+    fn from((name, share): (KeyName, KeyShare)) -> Self {
         Self {
             name: name.to_string(),
-            rate,
-            parallel,
+            rate: share.limits.rate,
+            parallel: share.limits.parallel,
+            unregained_elsewhere: share.unregained_elsewhere,
         }
     }
 }
 
 impl proto::KeyShare {
-    pub(crate) fn parse(&self) -> Option<(KeyName, Limits<u32>)> {
+    pub(crate) fn parse(&self) -> Option<(KeyName, KeyShare)> {
         let (rate, parallel) = (self.rate.min(WHOLE), self.parallel.min(WHOLE));
-        Some((self.name.parse().ok()?, Limits { rate, parallel }))
+        let share = KeyShare {
+            limits: Limits { rate, parallel },
+            unregained_elsewhere: self.unregained_elsewhere,
+        };
+        Some((self.name.parse().ok()?, share))
     }
 }
 

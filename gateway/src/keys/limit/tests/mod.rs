@@ -1,4 +1,8 @@
-use mosec_types::KeyHash;
+mod cluster;
+
+use std::num::NonZeroU32;
+
+use mosec_types::{ApiKey, KeyHash};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
@@ -12,6 +16,31 @@ fn share(rate: Option<&str>, parallel: u32, gateways: u32) -> Share {
         ..ApiKey::new("app".parse().unwrap(), KeyHash([0; 32]))
     };
     Share::new(&key, gateways.try_into().unwrap())
+}
+
+impl Usage {
+    /// Decides on a request that does not wait.
+    fn start(&mut self, share: &Share, now: Duration) -> Result<(), Exceeded> {
+        self.advance(share, now);
+        let result = self.check(share);
+        self.record(share, result, now);
+        result
+    }
+}
+
+fn both(granted: u32) -> KeyShare {
+    KeyShare {
+        limits: Limits::both(granted),
+        unregained_elsewhere: 0,
+    }
+}
+
+fn waits_until(until: Duration) -> Admission {
+    Admission::Waits { until }
+}
+
+fn is_waiting(usage: &mut Usage, share: &Share, now: Duration) -> bool {
+    matches!(usage.admit(share, now, now), Admission::Waits { .. })
 }
 
 #[test]
@@ -40,7 +69,7 @@ fn fill(usage: &mut Usage, share: &Share, now: Duration) -> usize {
 fn a_granted_rate_applies_until_it_expires() {
     let accepted = |granted| {
         let (share, mut usage) = (share(Some("30/s"), 0, 3), Usage::default());
-        usage.set_grants(&share, Limits::both(granted), Duration::ZERO, Duration::ZERO);
+        usage.set_grants(&share, both(granted), Duration::ZERO, Duration::ZERO);
         [0, 2, 4, 6, 9].map(|seconds| fill(&mut usage, &share, SECOND * seconds))
     };
     assert_eq!(accepted(WHOLE), [30, 30, 10, 10, 10]);
@@ -52,7 +81,7 @@ fn the_whole_burst_of_a_long_period_moves_and_is_not_repeated_without_a_leader()
     let share = share(Some("600/min"), 0, 2);
     for (granted, burst) in [(WHOLE, 600), (0, 1)] {
         let mut usage = Usage::default();
-        usage.set_grants(&share, Limits::both(granted), Duration::ZERO, Duration::ZERO);
+        usage.set_grants(&share, both(granted), Duration::ZERO, Duration::ZERO);
         assert_eq!(fill(&mut usage, &share, Duration::ZERO), burst);
         assert_eq!(fill(&mut usage, &share, SMALLER_SHARE_TIME + SECOND), 5);
     }
@@ -62,11 +91,11 @@ fn the_whole_burst_of_a_long_period_moves_and_is_not_repeated_without_a_leader()
 fn open_requests_hold_their_share_after_their_grant() {
     let (share, mut usage) = (share(None, 10, 2), Usage::default());
     assert_eq!(usage.sample(&share, SECOND), None);
-    usage.set_grants(&share, Limits::both(WHOLE), SECOND, SECOND);
+    usage.set_grants(&share, both(WHOLE), SECOND, SECOND);
     assert_eq!(fill(&mut usage, &share, SECOND), 10);
-    usage.set_grants(&share, Limits::both(0), SECOND, SECOND);
+    usage.set_grants(&share, both(0), SECOND, SECOND);
     (0..7).for_each(|_| usage.end());
-    let LimitUse { demand, held } = usage.sample(&share, 2 * SECOND).unwrap().parallel;
+    let LimitUse { demand, held } = usage.sample(&share, 2 * SECOND).unwrap().limits.parallel;
     assert_eq!((demand, held), (WHOLE, WHOLE / 5 + 1));
     (0..3).for_each(|_| usage.end());
     assert_eq!(fill(&mut usage, &share, 3 * SECOND), 1);
@@ -76,19 +105,28 @@ fn open_requests_hold_their_share_after_their_grant() {
 #[test]
 fn used_requests_hold_their_share_until_the_bucket_has_regained_them() {
     let (share, mut usage) = (share(Some("40/s"), 0, 4), Usage::default());
-    usage.set_grants(&share, Limits::both(WHOLE), Duration::ZERO, Duration::ZERO);
+    usage.set_grants(&share, both(WHOLE), Duration::ZERO, Duration::ZERO);
     assert_eq!(fill(&mut usage, &share, Duration::ZERO), 40);
-    usage.set_grants(&share, Limits::both(WHOLE / 2), Duration::ZERO, Duration::ZERO);
-    let held = [0, 1, 2, 3].map(|halves| usage.sample(&share, SECOND * halves / 2).unwrap().rate.held / 1000);
-    assert_eq!(held, [975, 725, 500, 500]);
+    usage.set_grants(&share, both(WHOLE / 2), Duration::ZERO, Duration::ZERO);
+    let held = [0, 1, 2, 6].map(|quarters| {
+        usage
+            .sample(&share, SECOND * quarters / 4)
+            .unwrap()
+            .limits
+            .rate
+            .held
+            / 1000
+    });
+    assert_eq!(held, [975, 750, 550, 500]);
 }
 
 #[test]
 fn the_demand_after_a_rejection_fades_unless_it_is_forgotten() {
     for (is_forgotten, expected) in [(false, 50), (true, 0)] {
         let (share, mut usage) = (share(Some("100/s"), 0, 4), Usage::default());
-        let percent =
-            |usage: &mut Usage, seconds| Some(usage.sample(&share, SECOND * seconds)?.rate.demand / 10_000);
+        let percent = |usage: &mut Usage, seconds| {
+            Some(usage.sample(&share, SECOND * seconds)?.limits.rate.demand / 10_000)
+        };
         assert_eq!(fill(&mut usage, &share, Duration::ZERO), 25);
         assert_eq!(percent(&mut usage, 1), Some(100));
         if is_forgotten {
@@ -104,17 +142,32 @@ fn the_only_request_of_a_low_rate_needs_the_whole_share_until_it_is_regained() {
     let (share, mut usage) = (share(Some("1/s"), 0, 3), Usage::default());
     usage.start(&share, SECOND).unwrap();
     assert!(usage.is_short(SECOND));
-    assert_eq!(usage.sample(&share, SECOND).unwrap().rate.demand, WHOLE);
-    usage.set_grants(&share, Limits::both(WHOLE), SECOND, SECOND);
+    assert_eq!(usage.sample(&share, SECOND).unwrap().limits.rate.demand, WHOLE);
+    usage.set_grants(&share, both(WHOLE), SECOND, SECOND);
     assert!(!usage.is_short(SECOND));
-    for (tenths, demand) in [(19, WHOLE / 4), (20, 0)] {
+    for (tenths, demand) in [(19, WHOLE), (20, 0)] {
         usage.forget_earlier_needs();
         assert_eq!(
-            usage.sample(&share, SECOND * tenths / 10).unwrap().rate.demand,
+            usage
+                .sample(&share, SECOND * tenths / 10)
+                .unwrap()
+                .limits
+                .rate
+                .demand,
             demand
         );
     }
     assert_eq!(usage.start(&share, 2 * SECOND), Ok(()));
+}
+
+#[test]
+fn without_a_leader_the_second_retry_time_of_a_single_request_is_that_of_the_equal_share() {
+    let (share, mut usage) = (share(Some("1/min"), 0, 3), Usage::default());
+    usage.start(&share, Duration::ZERO).unwrap();
+    for (now, retry_after) in [(Duration::ZERO, 60 * SECOND), (60 * SECOND, 120 * SECOND)] {
+        assert_eq!(usage.start(&share, now), Err(Exceeded::Rate { retry_after }));
+    }
+    assert_eq!(usage.start(&share, 180 * SECOND), Ok(()));
 }
 
 #[test]
@@ -127,13 +180,13 @@ fn a_request_waits_only_if_a_larger_share_would_allow_it() {
     ] {
         for share in [share(Some("10/s"), 0, gateways), share(None, 10, gateways)] {
             let mut usage = Usage::default();
-            usage.set_grants(&share, Limits::both(granted), SECOND, SECOND);
-            assert_eq!(usage.wait_until(&share, SECOND, SECOND), None, "it may start");
+            usage.set_grants(&share, both(granted), SECOND, SECOND);
+            assert_eq!(usage.admit(&share, SECOND, SECOND), Admission::Decided(Ok(())));
             fill(&mut usage, &share, SECOND);
-            let until = usage.wait_until(&share, SECOND, SECOND);
+            let admission = usage.admit(&share, SECOND, SECOND);
             assert_eq!(
-                until,
-                waits.then_some(SECOND + MAX_WAIT),
+                admission == waits_until(SECOND + MAX_WAIT),
+                waits,
                 "{share:?} with {granted}"
             );
         }
@@ -145,27 +198,33 @@ fn a_request_waits_for_a_bucket_that_a_small_share_has_refilled_too_slowly() {
     let (share, mut usage) = (share(Some("1/s"), 0, 3), Usage::default());
     usage.start(&share, SECOND).unwrap();
     let granted_at = SECOND * 12 / 10;
-    usage.set_grants(&share, Limits::both(WHOLE), granted_at, granted_at);
-    for (tenths, waits) in [(19, false), (20, true), (22, false)] {
-        let now = SECOND * tenths / 10;
-        assert_eq!(usage.wait_until(&share, now, now).is_some(), waits, "{tenths}");
-    }
-    assert_eq!(usage.start(&share, SECOND * 22 / 10), Ok(()));
+    usage.set_grants(&share, both(WHOLE), granted_at, granted_at);
+    let admit_at =
+        |usage: &mut Usage, tenths| usage.admit(&share, SECOND * tenths / 10, SECOND * tenths / 10);
+    assert!(matches!(admit_at(&mut usage, 19), Admission::Decided(Err(_))));
+    assert_eq!(admit_at(&mut usage, 20), waits_until(2 * SECOND + MAX_WAIT));
+    assert_eq!(admit_at(&mut usage, 22), Admission::Decided(Ok(())));
 }
 
 #[test]
 fn further_requests_wait_only_after_the_leader_has_granted_what_the_key_needs() {
-    let (share, mut usage) = (share(None, 10, 2), Usage::default());
-    (0..5).for_each(|_| usage.start(&share, SECOND).unwrap());
-    assert!(usage.wait_until(&share, SECOND, SECOND).is_some());
-    usage.waiting = 1;
-    assert_eq!(usage.sample(&share, SECOND).unwrap().parallel.demand, WHOLE);
-    // Requests keep exceeding the share. A grant of six tenths would allow the waiting one.
-    for (tenths, granted, waits) in [(13, 5, true), (16, 5, false), (19, 6, true)] {
-        let now = SECOND * tenths / 10;
-        usage.set_grants(&share, Limits::both(granted * WHOLE / 10), now, now);
-        usage.in_flight = granted;
-        assert_eq!(usage.wait_until(&share, now, now).is_some(), waits, "{tenths}");
+    for granted in [5, 6] {
+        let (share, mut usage) = (share(None, 10, 2), Usage::default());
+        (0..5).for_each(|_| usage.start(&share, SECOND).unwrap());
+        assert!(is_waiting(&mut usage, &share, SECOND));
+        usage.waiting = 1;
+        assert_eq!(
+            usage.sample(&share, SECOND).unwrap().limits.parallel.demand,
+            WHOLE
+        );
+        // Requests keep exceeding the share. A grant of six tenths would allow the waiting one.
+        let mut is_waiting_with = |granted, now| {
+            usage.set_grants(&share, both(granted * WHOLE / 10), now, now);
+            usage.in_flight = granted;
+            is_waiting(&mut usage, &share, now)
+        };
+        assert!(is_waiting_with(5, SECOND * 13 / 10));
+        assert_eq!(is_waiting_with(granted, SECOND * 16 / 10), granted == 6);
     }
 }
 
@@ -173,12 +232,15 @@ fn further_requests_wait_only_after_the_leader_has_granted_what_the_key_needs() 
 fn no_request_waits_soon_after_a_rejection() {
     let (share, mut usage) = (share(None, 10, 2), Usage::default());
     (0..5).for_each(|_| usage.start(&share, SECOND).unwrap());
-    let until = usage.wait_until(&share, SECOND, SECOND).unwrap();
-    assert_eq!(usage.wait_until(&share, SECOND, until), None);
-    assert_eq!(usage.start(&share, until), Err(Exceeded::Parallel));
+    let until = SECOND + MAX_WAIT;
+    assert_eq!(usage.admit(&share, SECOND, SECOND), waits_until(until));
+    assert_eq!(
+        usage.admit(&share, SECOND, until),
+        Admission::Decided(Err(Exceeded::Parallel))
+    );
     for (seconds, waits) in [(2, false), (3, true)] {
         let now = SECOND * seconds;
-        assert_eq!(usage.wait_until(&share, now, now).is_some(), waits);
+        assert_eq!(is_waiting(&mut usage, &share, now), waits);
     }
 }
 
@@ -198,10 +260,10 @@ proptest! {
             millis += pause;
             let (now, sum) = (Duration::from_millis(millis), weights[..usages.len()].iter().sum::<u32>());
             for (index, weight) in weights[..usages.len()].iter().enumerate() {
-                let held = |usage: &mut Usage| usage.sample(&share, now).map_or(equal_share(gateways), |it| it.rate.held);
+                let held = |usage: &mut Usage| usage.sample(&share, now).map_or(equal_share(gateways), |it| it.limits.rate.held);
                 let held = Vec::from_iter(usages.iter_mut().map(held));
                 let free = WHOLE.saturating_sub(held.iter().sum::<u32>() - held[index]);
-                usages[index].set_grants(&share, Limits::both(free.min(WHOLE * weight / sum.max(1))), now, now);
+                usages[index].set_grants(&share, both(free.min(WHOLE * weight / sum.max(1))), now, now);
             }
             let count = fill(&mut usages[(gateway % gateways) as usize], &share, now);
             accepted.extend(std::iter::repeat_n(millis, count));
@@ -256,7 +318,7 @@ proptest! {
     }
 
     #[test]
-    fn the_retry_time_is_exact(rate in "[1-9][0-9]?/(s|min|h)", gateways in 1u32..5, start in 0u64..10_000) {
+    fn the_retry_time_is_exact(rate in "([2-9]|[1-9][0-9])/(s|min|h)", gateways in 1u32..5, start in 0u64..10_000) {
         let (share, mut usage) = (share(Some(&rate), 0, gateways), Usage::default());
         let now = Duration::from_millis(start);
         let rejection = (0..100).find_map(|_| usage.start(&share, now).err());

@@ -1,0 +1,69 @@
+//! Converts between shares of a limit, numbers of requests, and the times of a bucket. Pure.
+
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+use mosec_types::key_use::WHOLE;
+use mosec_types::{ApiKey, Rate};
+
+/// The limits of a key, and the number of gateways that share them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::keys) struct Share {
+    pub(super) rate: Option<Rate>,
+    pub(super) parallel: Option<NonZeroU32>,
+    pub(super) gateways: u32,
+}
+
+/// Numbers of requests are rounded up, and are at least 1, so that every gateway accepts some.
+impl Share {
+    pub(in crate::keys) fn new(key: &ApiKey, gateways: NonZeroU32) -> Self {
+        Self {
+            rate: key.rate,
+            parallel: key.parallel,
+            gateways: gateways.get(),
+        }
+    }
+
+    /// Returns the time in which the bucket regains one request, on its own clock.
+    pub(super) fn interval(&self, rate: Rate) -> Duration {
+        rate.period() * self.gateways / rate.requests().get()
+    }
+
+    /// Returns the speed of the bucket's clock.
+    pub(super) fn speed(&self, granted: u32) -> f64 {
+        f64::from(granted) * f64::from(self.gateways) / f64::from(WHOLE)
+    }
+
+    /// Returns the part of a limit that a share allows. `None` is the equal share.
+    pub(super) fn part_of(&self, limit: NonZeroU32, granted: Option<u32>) -> u32 {
+        let part = match granted {
+            None => limit.get().div_ceil(self.gateways),
+            Some(share) => (u64::from(limit.get()) * u64::from(share)).div_ceil(WHOLE.into()) as u32,
+        };
+        part.max(1)
+    }
+
+    /// Returns the time in which an empty bucket fills, on its own clock.
+    pub(super) fn bucket_size(&self, rate: Rate, granted: Option<u32>) -> Duration {
+        self.interval(rate) * self.part_of(rate.requests(), granted)
+    }
+}
+
+/// Returns the smallest share of a limit that allows this number of requests.
+pub(super) fn share_for(requests: u32, limit: NonZeroU32) -> u32 {
+    if requests <= 1 {
+        return 0;
+    }
+    let too_small = u64::from(requests - 1) * u64::from(WHOLE) / u64::from(limit.get());
+    (too_small + 1).min(WHOLE.into()) as u32
+}
+
+/// Returns the time in which all gateways together regain one request.
+pub(super) fn whole_interval(rate: Rate) -> Duration {
+    rate.period() / rate.requests().get()
+}
+
+/// Returns a number of requests as a share of a rate.
+pub(super) fn share_of_rate(rate: Rate, requests: f64) -> u32 {
+    (requests / f64::from(rate.requests().get()) * f64::from(WHOLE)) as u32
+}
