@@ -117,7 +117,7 @@ impl Flakiness {
         self.probation.as_ref()?.ejection
     }
 
-    /// As in [`Standing::flaky`](super::Standing::flaky). An engine that refuses requests is only busy.
+    /// As in [`Diagnosis::flaky`](super::Diagnosis::flaky). An engine that refuses requests is only busy.
     pub(super) fn notable_fault(&self) -> Option<Fault> {
         self.last_fault
             .filter(|&fault| self.contrast.is_evident() && fault != REFUSAL)

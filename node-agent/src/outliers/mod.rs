@@ -197,10 +197,16 @@ impl Record {
         let (access, until) = probation.access(self.has_trial, now);
         Some(Standing {
             access: detour.map_or(access, |_| Access::Closed),
-            ejection: probation.ejection,
-            flaky: self.flakiness.notable_fault(),
+            diagnosis: self.diagnosis(),
             until: detour.or(until),
         })
+    }
+
+    fn diagnosis(&self) -> Diagnosis {
+        Diagnosis {
+            ejection: self.ejection(),
+            flaky: self.flakiness.notable_fault(),
+        }
     }
 
     fn fails_unusually(&self, usual: f64) -> bool {
@@ -208,13 +214,19 @@ impl Record {
     }
 }
 
+/// What users learn about a replica that fails more than the others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Diagnosis {
+    pub(crate) ejection: Option<Ejection>,
+    /// Its last fault, if it fails far more often than the others. An ejection needs rests, which a busy stage cannot afford.
+    pub(crate) flaky: Option<Fault>,
+}
+
 /// The result of [`Outliers::review`] for one replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Standing {
     pub(crate) access: Access,
-    pub(crate) ejection: Option<Ejection>,
-    /// Its last fault, if it fails far more often than the others. An ejection needs rests, which a busy stage cannot afford.
-    pub(crate) flaky: Option<Fault>,
+    pub(crate) diagnosis: Diagnosis,
     /// The end of its rest, which needs another review.
     pub(crate) until: Option<Instant>,
 }
@@ -253,7 +265,7 @@ impl Outliers {
 
     /// Records a result for [`flakiness`]. Failures in doubt are left out, so that one success ends an outage.
     fn record_strictly(&mut self, replica: ReplicaId, attempt: &Attempt, fault: Option<Fault>, now: Instant) {
-        let stage = self.stage_results();
+        let stage = self.stage_results(now);
         let Some(Record { flakiness, doubt, .. }) = self.replicas.get_mut(&replica) else {
             return;
         };
@@ -272,8 +284,8 @@ impl Outliers {
         self.strict_unreported += result;
     }
 
-    fn stage_results(&self) -> StageResults {
-        let has_other_offer = self.peers.is_some_and(|(_, it)| it.has_other_offer);
+    fn stage_results(&self, now: Instant) -> StageResults {
+        let has_other_offer = self.peers.is_some_and(|(_, it)| it.has_other_offer) && !self.is_alone(now);
         StageResults {
             everywhere: self.strict_tally,
             other_nodes: has_other_offer.then_some(self.remote_reference),
@@ -313,7 +325,7 @@ impl Outliers {
 
     fn record_failure(&mut self, replica: ReplicaId, mut attempt: Attempt, fault: Fault, now: Instant) {
         let original = attempt;
-        let stage = self.stage_results();
+        let stage = self.stage_results(now);
         let has_neighbor = self
             .replicas
             .iter()
@@ -430,7 +442,7 @@ impl Outliers {
         let has_steady =
             peers.can_take_over && !self.is_alone(now) || self.replicas.values().any(Record::is_steady);
         let is_overloaded = self.overloads.needs_help(has_room, now);
-        let stage = self.stage_results();
+        let stage = self.stage_results(now);
         self.is_calm = true;
         let standing = |&(replica, _): &(ReplicaId, u32)| {
             let record = self.replicas.entry(replica).or_default();
@@ -463,8 +475,7 @@ impl Outliers {
             self.is_calm &= !is_slow && record.doubt.is_none();
             Standing {
                 access,
-                ejection: record.ejection(),
-                flaky: record.flakiness.notable_fault(),
+                diagnosis: record.diagnosis(),
                 until: detour.or(until),
             }
         };

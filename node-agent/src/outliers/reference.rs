@@ -4,7 +4,7 @@
 
 use mosec_types::peers::Tally;
 
-use super::suspicion::{Counts, MEMORY};
+use super::suspicion::{Baseline, Counts, MEMORY};
 
 /// Number of unexpected failures that a replica may have. Bad inputs that move to it thus appear in the reference.
 const TOLERATED_FAILURES: f64 = 2.0;
@@ -13,9 +13,7 @@ const TOLERATED_FAILURES: f64 = 2.0;
 #[derive(Default)]
 pub(super) struct Comparison {
     own: Counts,
-    others: Counts,
-    /// The results of the others that are counted.
-    seen: Tally,
+    others: Baseline,
 }
 
 impl Comparison {
@@ -24,10 +22,7 @@ impl Comparison {
     ///
     /// Only earlier results decide, or the reference would have too few failures.
     pub(super) fn record(&mut self, result: Tally, others: Tally) -> bool {
-        self.others.add(others.since(self.seen));
-        self.others.keep_latest(MEMORY);
-        self.seen = others;
-        let expected = self.own.total * self.others.share();
+        let expected = self.own.total * self.others.update(others);
         let is_reference = self.own.failures <= expected + TOLERATED_FAILURES;
         self.own.add(result);
         self.own.keep_latest(MEMORY);

@@ -54,7 +54,7 @@ impl Counts {
 
 /// The recent results of some other replicas.
 #[derive(Default)]
-struct Baseline {
+pub(super) struct Baseline {
     counts: Counts,
     /// The results that are counted.
     seen: Tally,
@@ -62,12 +62,17 @@ struct Baseline {
 
 impl Baseline {
     /// Returns their share of failures. `results`: all of theirs so far.
-    fn update(&mut self, results: Tally) -> f64 {
-        self.counts.failures *= KEPT;
+    pub(super) fn update(&mut self, results: Tally) -> f64 {
         self.counts.add(results.since(self.seen));
         self.counts.keep_latest(MEMORY);
         self.seen = results;
         self.counts.share()
+    }
+
+    /// The same, but their earlier failures also fade if they have no new results.
+    fn update_and_fade(&mut self, results: Tally) -> f64 {
+        self.counts.failures *= KEPT;
+        self.update(results)
     }
 }
 
@@ -84,9 +89,9 @@ impl Suspicion {
     ///
     /// The better one counts, because all replicas of a node may fail for one cause, and that node may get most requests.
     pub(super) fn record(&mut self, has_failed: bool, others: Tally, other_nodes: Option<Tally>) {
-        let mut share = self.others.update(others);
+        let mut share = self.others.update_and_fade(others);
         if let Some(other_nodes) = other_nodes {
-            share = share.min(self.other_nodes.update(other_nodes));
+            share = share.min(self.other_nodes.update_and_fade(other_nodes));
         }
         if has_failed {
             let expected = (MARGIN * share).clamp(MIN_SHARE, 1.0);

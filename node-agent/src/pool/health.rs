@@ -165,16 +165,12 @@ impl Pool {
         for (worker, standing) in state.ready.iter().zip(&standings) {
             has_changed |= worker.set_access(match standing.access {
                 // No other replica has the stored responses.
-                Access::Closed if has_pins && standing.ejection.is_none() => Access::LastChoice,
+                Access::Closed if has_pins && standing.diagnosis.ejection.is_none() => Access::LastChoice,
                 access => access,
             });
-            let new = standing.ejection;
+            let new = standing.diagnosis;
             worker
-                .ejection
-                .send_if_modified(|old| std::mem::replace(old, new) != new);
-            let new = standing.flaky;
-            worker
-                .flaky
+                .diagnosis
                 .send_if_modified(|old| std::mem::replace(old, new) != new);
         }
         if has_changed {

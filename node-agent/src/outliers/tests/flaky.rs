@@ -343,3 +343,30 @@ fn a_replica_does_not_rest_for_nodes_whose_results_are_unknown() {
         );
     }
 }
+
+#[test]
+fn nodes_whose_results_are_unknown_do_not_make_bad_inputs_look_unusual() {
+    let rests = [false, true].map(|has_other_offer| {
+        let (mut outliers, mut now) = (Outliers::default(), Instant::now());
+        let (mut rng, mut rests) = (StdRng::seed_from_u64(1), 0);
+        let peers = Peers {
+            tally: Tally::SUCCESS,
+            has_other_offer,
+            ..Peers::default()
+        };
+        for number in 0..10_000_usize {
+            now += Duration::from_millis(10);
+            if number % 100 == 0 {
+                outliers.set_peers(peers, now);
+            }
+            let standings = outliers.review(&PAIR, now);
+            let is_closed = standings[number % 2].access == Access::Closed;
+            rests += u32::from(is_closed);
+            let index = (number + usize::from(is_closed)) % 2;
+            let verdict = verdict_if(rng.random_bool(0.2), MIXED);
+            outliers.record(PAIR[index].0, attempt(verdict, standings[index].access, 0), now);
+        }
+        rests
+    });
+    assert_eq!(rests[0], rests[1]);
+}

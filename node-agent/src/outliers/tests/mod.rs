@@ -111,8 +111,8 @@ impl Stage {
         for (index, node) in self.nodes.iter_mut().enumerate() {
             let standings = node.outliers.review(&node.ready, self.now);
             for ((replica, _), standing) in node.ready.iter().zip(&standings) {
-                run.was_ejected[replica.0 as usize] |= standing.ejection.is_some();
-                run.was_flaky[replica.0 as usize] |= standing.flaky.is_some();
+                run.was_ejected[replica.0 as usize] |= standing.diagnosis.ejection.is_some();
+                run.was_flaky[replica.0 as usize] |= standing.diagnosis.flaky.is_some();
             }
             let (access, position) = standings.iter().map(|it| it.access).zip(0..).min().unwrap();
             open.extend((access != Access::Closed).then_some((index, position, access)));

@@ -47,7 +47,7 @@ use self::hang::RunningBatch;
 use self::open_sessions::OpenSessions;
 use self::responses::MIN_RESPONSE_BYTES;
 use crate::metrics::WorkerMetrics;
-use crate::outliers::{Access, Ejection, Fault, Verdict};
+use crate::outliers::{Access, Diagnosis, Verdict};
 use crate::pool::Pool;
 
 /// Maximum number of request ids in the message about an ended worker. They take a quarter of the longest log line.
@@ -77,10 +77,8 @@ pub(crate) struct Worker {
     pub(crate) ended: CancellationToken,
     /// The number of an [`Access`]. It changes only while the state of the pool is locked.
     access: AtomicU8,
-    /// Set while the replica is ejected. Its supervisor watches this.
-    pub(crate) ejection: tokio::sync::watch::Sender<Option<Ejection>>,
-    /// As in [`Standing::flaky`](crate::outliers::Standing::flaky). Its supervisor watches this too.
-    pub(crate) flaky: tokio::sync::watch::Sender<Option<Fault>>,
+    /// Its supervisor watches this.
+    pub(crate) diagnosis: tokio::sync::watch::Sender<Diagnosis>,
     /// Number of places in the ring that are in use or reserved, see [`BatchPlace`].
     used_places: AtomicU32,
     /// Number of unfinished batches that have given up their places.
@@ -131,8 +129,7 @@ impl Worker {
             refused: CancellationToken::new(),
             ended: CancellationToken::new(),
             access: AtomicU8::new(Access::Full as u8),
-            ejection: Default::default(),
-            flaky: Default::default(),
+            diagnosis: Default::default(),
             used_places: AtomicU32::new(0),
             batches_aside: AtomicU32::new(0),
             depth: AtomicU32::new(credit::depth(None)),

@@ -9,7 +9,7 @@ impl Run<'_> {
     pub(super) fn record_exception(&mut self, text: String) {
         self.last_exception = Some(text);
         // The text may arrive after the response of its request.
-        let ejection = *self.worker.ejection.borrow();
+        let ejection = self.worker.diagnosis.borrow().ejection;
         if ejection.is_some() {
             self.report_ejection(ejection);
         }

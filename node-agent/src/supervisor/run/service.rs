@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{Run, next_event};
+use crate::outliers::Diagnosis;
 use crate::pool::replicas::ReplacementPermit;
 use crate::pool::worker::Worker;
 use crate::supervisor::exit::Exit;
@@ -37,24 +38,19 @@ impl Run<'_> {
         let stalled = stall::in_first_batch(self.process.pid().filter(|_| is_watched), replica, &worker);
         tokio::pin!(hung, stalled, refused);
         let mut limit_check = tokio::time::interval(LIMITS_INTERVAL);
-        let mut ejection = worker.ejection.subscribe();
-        let mut restarts = ejection.borrow().map_or(0, |it| it.restarts);
-        ejection.mark_changed();
-        let mut flaky = worker.flaky.subscribe();
-        flaky.mark_changed();
+        let mut diagnosis = worker.diagnosis.subscribe();
+        let mut restarts = diagnosis.borrow().ejection.map_or(0, |it| it.restarts);
+        diagnosis.mark_changed();
         loop {
             tokio::select! {
                 exit = self.process.wait() => return exit,
-                Ok(()) = ejection.changed() => {
-                    let current = *ejection.borrow_and_update();
-                    let before = std::mem::replace(&mut restarts, current.map_or(0, |it| it.restarts));
-                    if let Some(error) = self.report_ejection(current).filter(|_| restarts > before) {
+                Ok(()) = diagnosis.changed() => {
+                    let Diagnosis { ejection, flaky } = *diagnosis.borrow_and_update();
+                    self.report_flakiness(flaky);
+                    let before = std::mem::replace(&mut restarts, ejection.map_or(0, |it| it.restarts));
+                    if let Some(error) = self.report_ejection(ejection).filter(|_| restarts > before) {
                         return self.restart_failing(&error).await;
                     }
-                }
-                Ok(()) = flaky.changed() => {
-                    let fault = *flaky.borrow_and_update();
-                    self.report_flakiness(fault);
                 }
                 event = next_event(&worker, &self.control) => {
                     if let Ok(WorkerEvent::LoopTime { watched_ms, blocked_ms }) = event {
