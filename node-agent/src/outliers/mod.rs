@@ -214,7 +214,7 @@ impl Record {
     }
 }
 
-/// What users learn about a replica that fails more than the others.
+/// The findings about a replica that its status shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Diagnosis {
     pub(crate) ejection: Option<Ejection>,
