@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use mosec_types::KeyName;
-use mosec_types::key_use::{KeyShare, KeyShares, KeyUse, KeyUses, LimitUse, Limits, equal_share, grant};
+use mosec_types::key_use::{KeyShares, KeyUse, KeyUses, Limits, equal_share};
 
 use super::gateways::UNREACHABLE_AFTER;
 
@@ -34,25 +34,17 @@ impl KeyReports {
         if !self.received.contains_key(run) || self.received.len() != gateways as usize {
             return Vec::new();
         }
-        let (equal, unused) = (equal_share(gateways), LimitUse::unused(gateways));
         let mut shares = Vec::new();
+        let unused = KeyUse::unused(gateways);
         for (key, uses) in &mut self.uses {
-            let others = uses.iter().filter(|(other, _)| *other != run).map(|(_, it)| it);
-            let share_of = |limit: fn(&KeyUse) -> LimitUse| {
-                let others = others.clone().map(limit).chain(std::iter::repeat(unused));
-                let own = uses.get(run).map_or(unused, limit);
-                grant(own, others.take(gateways as usize - 1), equal)
-            };
-            let (rate, parallel) = (share_of(|it| it.limits.rate), share_of(|it| it.limits.parallel));
-            let share = KeyShare {
-                limits: Limits { rate, parallel },
-                unregained_elsewhere: others.map(|it| it.unregained).fold(0, u32::saturating_add),
-            };
-            if let Some(KeyUse { limits: own, .. }) = uses.get_mut(run) {
-                // The response may be lost, so the gateway has either share until its next report.
-                own.rate.held = own.rate.held.max(rate);
-                own.parallel.held = own.parallel.held.max(parallel);
-            } else if [rate, parallel] == [equal; 2] {
+            let others = uses.iter().filter(|(other, _)| *other != run).map(|(_, it)| *it);
+            let others = others
+                .chain(std::iter::repeat(unused))
+                .take(gateways as usize - 1);
+            let share = uses.get(run).unwrap_or(&unused).share(others, gateways);
+            if let Some(own) = uses.get_mut(run) {
+                own.hold(share.limits);
+            } else if share.limits == Limits::both(equal_share(gateways)) {
                 continue;
             }
             shares.push((key.clone(), share));
@@ -83,7 +75,7 @@ impl KeyReports {
 mod tests {
     use std::time::Duration;
 
-    use mosec_types::key_use::WHOLE;
+    use mosec_types::key_use::{KeyShare, LimitUse, WHOLE};
     use rand::rngs::SmallRng;
     use rand::{Rng as _, SeedableRng as _};
 
@@ -93,6 +85,7 @@ mod tests {
     struct Cluster {
         leader: KeyReports,
         gateways: Vec<LimitUse>,
+        unregained: Vec<u32>,
         now: Instant,
     }
 
@@ -102,6 +95,7 @@ mod tests {
             Self {
                 leader: KeyReports::default(),
                 gateways: demands.iter().map(|&demand| LimitUse { demand, held }).collect(),
+                unregained: vec![0; demands.len()],
                 now: Instant::now(),
             }
         }
@@ -118,7 +112,7 @@ mod tests {
             let is_used = it.demand > 0 || it.held != equal_share(count);
             let key_use = KeyUse {
                 limits: Limits::both(it),
-                unregained: it.demand,
+                unregained: self.unregained[gateway],
             };
             let uses = is_used.then(|| ("app".parse().unwrap(), key_use));
             let uses = Some(Vec::from_iter(uses));
@@ -157,11 +151,15 @@ mod tests {
     }
 
     #[test]
-    fn a_gateway_learns_what_the_others_have_not_regained() {
-        let mut cluster = Cluster::new(&[1, 20, 300]);
-        cluster.settle();
-        let sums = [0, 1, 2].map(|gateway| cluster.exchange(gateway).unwrap().unregained_elsewhere);
-        assert_eq!(sums, [320, 301, 21]);
+    fn the_spare_rate_goes_to_the_buckets_that_are_not_full() {
+        let percent = |shares: [u32; 4]| shares.map(|it| it * (WHOLE / 100));
+        let mut cluster = Cluster::new(&percent([15, 5, 20, 0]));
+        cluster.unregained = percent([15, 5, 0, 0]).into();
+        cluster.gateways.iter_mut().for_each(|it| it.held = 0);
+        let mut round = || [0, 1, 2, 3].map(|gateway| cluster.exchange(gateway));
+        let shares = [(); 4].map(|()| round())[3].map(Option::unwrap);
+        assert_eq!(shares.map(|it| it.limits.rate), percent([60, 20, 20, 0]));
+        assert_eq!(shares.map(|it| it.unregained_elsewhere), percent([5, 15, 20, 20]));
     }
 
     #[test]

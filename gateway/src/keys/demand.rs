@@ -20,14 +20,13 @@ pub(super) struct Requests {
 #[derive(Debug, Default)]
 pub(super) struct Demand {
     pub(super) requests: Requests,
-    pub(super) last_start: Duration,
     /// The need at the last sample.
     pub(super) need: Limits<u32>,
     /// The highest recent need.
     pub(super) peak: Limits<u32>,
-    /// Started requests per period of the rate, as an exponential average over one period. If a client moves, this falls at one
-    /// gateway as fast as it rises at the other.
-    per_period: f64,
+    /// Started requests per second, as an exponential average over one second. A steady load needs its share although the
+    /// bucket is nearly full.
+    per_second: f64,
     sampled: Duration,
 }
 
@@ -39,14 +38,12 @@ impl Demand {
         let requests = std::mem::take(&mut self.requests);
         self.need = current;
         if let Some(rate) = rate {
-            let periods = interval.div_duration_f64(rate.period());
-            let weight = -(-periods).exp_m1();
-            self.per_period += weight * (f64::from(requests.started) / periods - self.per_period);
-            // A client that has paused for two of its usual gaps may have moved.
-            let idle = now.saturating_sub(self.last_start);
-            let recent = self.per_period.min(2.0 * rate.period().div_duration_f64(idle));
+            let seconds = interval.as_secs_f64();
+            let weight = -(-seconds).exp_m1();
+            self.per_second += weight * (f64::from(requests.started) / seconds - self.per_second);
             // A single request is no rate.
-            let share = (recent - 1.0) / f64::from(rate.requests().get()) * f64::from(WHOLE);
+            let per_period = (self.per_second - 1.0) * rate.period().as_secs_f64();
+            let share = per_period / f64::from(rate.requests().get()) * f64::from(WHOLE);
             self.need.rate = current.rate.max(share as u32).min(WHOLE);
         }
         if requests.has_exceeded.rate {

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 /// Time for which requests wait for a larger share. A share moves within about five reports ahead of their interval.
 pub(super) const MAX_WAIT: Duration = Duration::from_millis(400);
+/// Time in which a few gateways report ahead of their interval.
+const REPORTS_TIME: Duration = Duration::from_millis(100);
 /// A key counts as beyond its limits for this long after a rejection.
 const REJECTION_MEMORY: Duration = Duration::from_secs(1);
 
@@ -31,6 +33,11 @@ impl Shortage {
         let until = since.min(arrived) + MAX_WAIT;
         self.urgent_until = self.urgent_until.max(until);
         (now < until).then_some(until)
+    }
+
+    /// Returns until when the rejection of a request waits for the reports that are due, so that its time includes the other gateways.
+    pub(super) fn await_reports(&self, arrived: Duration, now: Duration) -> Option<Duration> {
+        Some(arrived + REPORTS_TIME).filter(|&until| now < until && self.is_urgent(now))
     }
 
     /// Asks for a larger share before a request has to wait for it.

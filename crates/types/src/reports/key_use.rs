@@ -51,13 +51,45 @@ pub struct LimitUse {
     pub held: u32,
 }
 
-impl LimitUse {
-    /// Returns the use at a gateway that has no demand, and the equal share.
+impl KeyUse {
+    /// Returns the use at a gateway that has no demand, and the equal shares.
     pub fn unused(gateways: u32) -> Self {
-        Self {
+        let limit = LimitUse {
             demand: 0,
             held: equal_share(gateways),
+        };
+        Self {
+            limits: Limits::both(limit),
+            unregained: 0,
         }
+    }
+
+    /// Returns the shares of this gateway. `others`: the uses at all other `gateways`.
+    pub fn share(self, others: impl Iterator<Item = Self> + Clone, gateways: u32) -> KeyShare {
+        let sum = |part: fn(Self) -> u32| others.clone().chain([self]).map(part).map(u64::from).sum::<u64>();
+        // The rate that no gateway needs refills the buckets, so that together they are as fast as one.
+        let spare = u64::from(WHOLE).saturating_sub(sum(|it| it.limits.rate.demand));
+        let unregained = sum(|it| it.unregained);
+        let rate = |it: Self| LimitUse {
+            demand: it.limits.rate.demand + (spare * u64::from(it.unregained) / unregained.max(1)) as u32,
+            ..it.limits.rate
+        };
+        let parallel = |it: Self| it.limits.parallel;
+        let equal = equal_share(gateways);
+        KeyShare {
+            limits: Limits {
+                rate: grant(rate(self), others.clone().map(rate), equal),
+                parallel: grant(parallel(self), others.clone().map(parallel), equal),
+            },
+            unregained_elsewhere: others.map(|it| it.unregained).fold(0, u32::saturating_add),
+        }
+    }
+
+    /// Adds the shares of a response. It may be lost, so the gateway has either share until its next report.
+    pub fn hold(&mut self, granted: Limits<u32>) {
+        let Limits { rate, parallel } = &mut self.limits;
+        rate.held = rate.held.max(granted.rate);
+        parallel.held = parallel.held.max(granted.parallel);
     }
 }
 
@@ -66,8 +98,8 @@ pub fn equal_share(gateways: u32) -> u32 {
     WHOLE / gateways.max(1)
 }
 
-/// Returns the share of one gateway. Those that need more than the `equal` share get what the others do not need of theirs.
-pub fn grant(own: LimitUse, others: impl Iterator<Item = LimitUse> + Clone, equal: u32) -> u32 {
+/// Returns the share of one gateway in one limit. Those that need more than the `equal` share get what the others do not need of theirs.
+fn grant(own: LimitUse, others: impl Iterator<Item = LimitUse> + Clone, equal: u32) -> u32 {
     // Up to half as much again, as far as the limit has room, lets each demand grow between two reports.
     let demands = others.clone().chain([own]).map(|it| u64::from(it.demand));
     let whole = u64::from(WHOLE);

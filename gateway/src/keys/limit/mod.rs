@@ -17,7 +17,7 @@ use mosec_types::Rate;
 use mosec_types::key_use::{KeyShare, KeyUse, LimitUse, Limits, WHOLE, equal_share};
 
 pub(super) use self::share::Share;
-use self::share::{share_for, share_of_rate, whole_interval};
+use self::share::{interval, share_for, share_of_rate, speed_of};
 use super::demand::Demand;
 use super::shortage::Shortage;
 
@@ -25,6 +25,8 @@ use super::shortage::Shortage;
 const LARGER_SHARE_TIME: Duration = Duration::from_secs(3);
 /// Validity of a smaller share. It outlasts the larger ones that the leader grants in the 3 s until it misses this gateway.
 const SMALLER_SHARE_TIME: Duration = Duration::from_secs(7);
+/// The time that the rate may lose while regular reports move it from a full bucket to another. Long waits include it.
+const MOVING_TIME: Duration = Duration::from_secs(2);
 
 /// Shares that replace the equal ones for some seconds.
 #[derive(Debug, Clone, Copy)]
@@ -71,10 +73,12 @@ impl Usage {
     pub(super) fn admit(&mut self, share: &Share, arrived: Duration, now: Duration) -> Admission {
         self.advance(share, now);
         let result = self.check(share);
-        if result.is_err()
-            && self.fits_whole_limits(share)
-            && let Some(until) = self.shortage.wait_until(arrived, now)
-        {
+        let until = match result {
+            Ok(()) => None,
+            Err(_) if self.fits_whole_limits(share) => self.shortage.wait_until(arrived, now),
+            Err(_) => self.shortage.await_reports(arrived, now),
+        };
+        if let Some(until) = until {
             return Admission::Waits { until };
         }
         self.record(share, result, now);
@@ -100,9 +104,8 @@ impl Usage {
         self.in_flight += 1;
         requests.most_in_flight = requests.most_in_flight.max(self.in_flight);
         requests.started = requests.started.saturating_add(1);
-        self.demand.last_start = now;
         if let Some(rate) = share.rate {
-            self.until_full += share.interval(rate);
+            self.until_full += interval(rate);
             self.whole_full_at = self.whole_full_after_start(rate);
             // A share of less than one request would regain it too slowly for the next.
             let granted = self
@@ -123,7 +126,7 @@ impl Usage {
     }
 
     fn whole_full_after_start(&self, rate: Rate) -> Duration {
-        self.whole_full_at.max(self.updated) + whole_interval(rate)
+        self.whole_full_at.max(self.updated) + interval(rate)
     }
 
     /// Returns whether the current shares allow another request.
@@ -136,31 +139,36 @@ impl Usage {
         }
         let Some(rate) = share.rate else { return Ok(()) };
         let granted = granted.map(|it| it.rate);
-        let until_full = self.until_full + share.interval(rate);
+        let until_full = self.until_full + interval(rate);
         let wait = until_full.saturating_sub(share.bucket_size(rate, granted));
         if wait.is_zero() {
             return Ok(());
         }
-        let retry_after = self.time_until_room(share, rate).unwrap_or_else(|| {
+        let retry_after = self.time_until_room(rate).unwrap_or_else(|| {
             // A smaller share ends soon, because this request counts as demand.
-            let speed = granted.map(|it| share.speed(it)).filter(|&it| it > 1.0);
-            speed.map_or(wait, |speed| wait.div_f64(speed))
+            let equal = wait * share.gateways;
+            let larger = granted.filter(|&it| it > equal_share(share.gateways));
+            larger.map_or(equal, |it| wait.div_f64(speed_of(it)))
         });
         Err(Exceeded::Rate { retry_after })
     }
 
     /// Returns the time until the whole rate allows another request. `None` if it does now, as far as this gateway knows.
-    fn time_until_room(&self, share: &Share, rate: Rate) -> Option<Duration> {
+    fn time_until_room(&self, rate: Rate) -> Option<Duration> {
         let alone = self.time_until_room_alone(rate);
         let excess = |all: f64| all - f64::from(rate.requests().get() - 1);
-        let excess = self.unregained_everywhere(share, rate).map_or(0.0, excess);
-        let together = whole_interval(rate).mul_f64(excess.max(0.0));
+        let excess = self.unregained_everywhere(rate).map_or(0.0, excess);
+        let mut together = interval(rate).mul_f64(excess.max(0.0));
+        let is_spread = self.grant.is_some_and(|it| it.unregained_elsewhere > 0);
+        if is_spread && together >= 10 * MOVING_TIME {
+            together += MOVING_TIME;
+        }
         Some(alone.max(together)).filter(|it| !it.is_zero())
     }
 
     /// The same if this were the only gateway.
     fn time_until_room_alone(&self, rate: Rate) -> Duration {
-        let size = whole_interval(rate) * rate.requests().get();
+        let size = interval(rate) * rate.requests().get();
         self.whole_full_after_start(rate)
             .saturating_sub(self.updated + size)
     }
@@ -182,8 +190,9 @@ impl Usage {
             .requests
             .most_in_flight
             .max(self.in_flight + self.waiting);
+        let need_of_rate = |rate| share_of_rate(rate, self.unregained(rate) + f64::from(self.waiting));
         let need = Limits {
-            rate: share.rate.map_or(0, |rate| self.need_of_rate(share, rate)),
+            rate: share.rate.map_or(0, need_of_rate).min(WHOLE),
             parallel: share.parallel.map_or(0, |limit| share_for(in_flight, limit)),
         };
         self.demand.sample(need, share.rate, now);
@@ -208,42 +217,29 @@ impl Usage {
             held: granted.parallel.max(open),
         };
         let limits = Limits { rate, parallel };
-        if limits == Limits::both(LimitUse::unused(share.gateways)) {
+        if limits == KeyUse::unused(share.gateways).limits {
             return None;
         }
         let unregained = share
             .rate
-            .map_or(0, |rate| share_of_rate(rate, self.unregained(share, rate)));
+            .map_or(0, |rate| share_of_rate(rate, self.unregained(rate)));
         Some(KeyUse { limits, unregained })
     }
 
-    /// Returns the share for the requests that wait, or are not yet regained.
-    fn need_of_rate(&self, share: &Share, rate: Rate) -> u32 {
-        let own = self.unregained(share, rate);
-        let need = share_of_rate(rate, own + f64::from(self.waiting)).min(WHOLE);
-        match self.unregained_everywhere(share, rate) {
-            // While the rate has no room, the buckets need all of it to regain their requests in the announced time.
-            Some(all) if all > f64::from(rate.requests().get() - 1) => {
-                need.max((own / all * f64::from(WHOLE)) as u32)
-            }
-            _ => need,
-        }
-    }
-
     /// Returns the number of requests that the bucket has not yet regained.
-    fn unregained(&self, share: &Share, rate: Rate) -> f64 {
-        self.until_full.div_duration_f64(share.interval(rate))
+    fn unregained(&self, rate: Rate) -> f64 {
+        self.until_full.div_duration_f64(interval(rate))
     }
 
     /// The same for all gateways. Only a grant says this.
-    fn unregained_everywhere(&self, share: &Share, rate: Rate) -> Option<f64> {
+    fn unregained_everywhere(&self, rate: Rate) -> Option<f64> {
         let elsewhere = f64::from(self.grant?.unregained_elsewhere) / f64::from(WHOLE);
-        Some(self.unregained(share, rate) + elsewhere * f64::from(rate.requests().get()))
+        Some(self.unregained(rate) + elsewhere * f64::from(rate.requests().get()))
     }
 
     /// Returns the share that the bucket holds because of these requests.
     fn used_share(&self, share: &Share) -> u32 {
-        let used = |rate: Rate| share_for(self.unregained(share, rate).ceil() as u32, rate.requests());
+        let used = |rate: Rate| share_for(self.unregained(rate).ceil() as u32, rate.requests());
         share.rate.map_or(0, used)
     }
 
@@ -310,16 +306,17 @@ impl Usage {
     }
 
     fn refill(&mut self, share: &Share, until: Duration) {
-        let mut elapsed = until.saturating_sub(self.updated);
+        let (before, elapsed) = (self.updated, until.saturating_sub(self.updated));
         self.updated += elapsed;
-        if let Some(grant) = self.grant {
-            let mut held = grant.shares.rate;
+        let regained = match self.grant {
+            // Dividing `elapsed` would lose a remainder each time.
+            None => self.updated / share.gateways - before / share.gateways,
             // The leader grants a used share to no other gateway, so the rate would otherwise lose it.
-            if self.updated <= grant.reported_at + LARGER_SHARE_TIME {
-                held = held.max(self.used_share(share));
+            Some(grant) if self.updated <= grant.reported_at + LARGER_SHARE_TIME => {
+                elapsed.mul_f64(speed_of(grant.shares.rate.max(self.used_share(share))))
             }
-            elapsed = elapsed.mul_f64(share.speed(held));
-        }
-        self.until_full = self.until_full.saturating_sub(elapsed);
+            Some(grant) => elapsed.mul_f64(speed_of(grant.shares.rate)),
+        };
+        self.until_full = self.until_full.saturating_sub(regained);
     }
 }

@@ -24,16 +24,6 @@ impl Share {
         }
     }
 
-    /// Returns the time in which the bucket regains one request, on its own clock.
-    pub(super) fn interval(&self, rate: Rate) -> Duration {
-        rate.period() * self.gateways / rate.requests().get()
-    }
-
-    /// Returns the speed of the bucket's clock.
-    pub(super) fn speed(&self, granted: u32) -> f64 {
-        f64::from(granted) * f64::from(self.gateways) / f64::from(WHOLE)
-    }
-
     /// Returns the part of a limit that a share allows. `None` is the equal share.
     pub(super) fn part_of(&self, limit: NonZeroU32, granted: Option<u32>) -> u32 {
         let part = match granted {
@@ -45,7 +35,7 @@ impl Share {
 
     /// Returns the time in which an empty bucket fills, on its own clock.
     pub(super) fn bucket_size(&self, rate: Rate, granted: Option<u32>) -> Duration {
-        self.interval(rate) * self.part_of(rate.requests(), granted)
+        interval(rate) * self.part_of(rate.requests(), granted)
     }
 }
 
@@ -58,9 +48,14 @@ pub(super) fn share_for(requests: u32, limit: NonZeroU32) -> u32 {
     (too_small + 1).min(WHOLE.into()) as u32
 }
 
-/// Returns the time in which all gateways together regain one request.
-pub(super) fn whole_interval(rate: Rate) -> Duration {
+/// Returns the time in which a bucket regains one request, on its own clock.
+pub(super) fn interval(rate: Rate) -> Duration {
     rate.period() / rate.requests().get()
+}
+
+/// Returns the speed of that clock with a granted share.
+pub(super) fn speed_of(granted: u32) -> f64 {
+    f64::from(granted) / f64::from(WHOLE)
 }
 
 /// Returns a number of requests as a share of a rate.

@@ -1,6 +1,5 @@
 //! Runs one key at several gateways in virtual time, with the grants of the leader.
 
-use mosec_types::key_use::grant;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -50,21 +49,14 @@ impl Cluster {
         let own = self.gateways[index].sample(&self.share, now);
         self.reports[index] = own;
         let others = [&self.reports[..index], &self.reports[index + 1..]].concat();
-        let use_of_rate = |it: &Option<KeyUse>| it.map_or(LimitUse::unused(count), |it| it.limits.rate);
-        let equal = equal_share(count);
-        let rate = grant(use_of_rate(&own), others.iter().map(use_of_rate), equal);
+        let unused = KeyUse::unused(count);
+        let others = others.into_iter().map(|it| it.unwrap_or(unused));
+        let granted = own.unwrap_or(unused).share(others, count);
         match &mut self.reports[index] {
-            Some(own) => own.limits.rate.held = own.limits.rate.held.max(rate),
-            None if rate == equal => return,
+            Some(own) => own.hold(granted.limits),
+            None if granted.limits == Limits::both(equal_share(count)) => return,
             None => {}
         }
-        let granted = KeyShare {
-            limits: Limits {
-                rate,
-                parallel: equal,
-            },
-            unregained_elsewhere: others.iter().flatten().map(|it| it.unregained).sum(),
-        };
         self.gateways[index].set_grants(&self.share, granted, now, now);
     }
 
@@ -133,11 +125,69 @@ fn for_all_clients(check: impl Fn(Cluster, Choice, Rate, Duration)) {
 #[test]
 fn a_client_at_nine_tenths_of_the_rate_is_accepted_at_any_gateway() {
     for_all_clients(|mut cluster, choice, rate, length| {
-        let times = (1..).map(|number| whole_interval(rate) * number * 10 / 9);
+        let times = (1..).map(|number| interval(rate) * number * 10 / 9);
         let requests = times.take_while(|&it| it < length);
         for (time, gateway) in requests.zip(choice.gateways(cluster.share.gateways)) {
             cluster.wait_until(time);
             assert_eq!(cluster.request(gateway), Ok(()), "at {time:?}");
+        }
+    });
+}
+
+#[test]
+fn many_clients_within_the_rate_rarely_wait_for_a_share() {
+    for text in ["50/s", "500/s", "600/min", "6000/min"] {
+        for choices in [&[0, 1, 2][..], &[0, 0, 0, 0, 0, 0, 0, 0, 1, 2]] {
+            let (mut cluster, mut rng) = (Cluster::new(text, 3), StdRng::seed_from_u64(1));
+            let mean_pause = interval(cluster.share.rate.unwrap()) * 5 / 4;
+            let (mut next, mut waiting) = (Duration::ZERO, Vec::new());
+            let (mut requests, mut delayed) = (0, 0);
+            while cluster.now() < 120 * SECOND {
+                let now = cluster.now();
+                while next <= now {
+                    waiting.push((choices[rng.random_range(0..choices.len())], now));
+                    next += mean_pause.mul_f64(-rng.random::<f64>().ln());
+                }
+                cluster.gateways.iter_mut().for_each(|it| it.waiting = 0);
+                waiting.retain(|&(gateway, arrived)| {
+                    let usage = &mut cluster.gateways[gateway];
+                    let Admission::Decided(result) = usage.admit(&cluster.share, arrived, now) else {
+                        usage.waiting += 1;
+                        return true;
+                    };
+                    assert_eq!(result, Ok(()), "{text}, {choices:?}");
+                    requests += 1;
+                    delayed += u32::from(arrived < now);
+                    false
+                });
+                cluster.step();
+            }
+            assert!(
+                50 * delayed < requests,
+                "{text}, {choices:?}: {delayed} of {requests}"
+            );
+        }
+    }
+}
+
+#[test]
+fn bursts_that_one_bucket_would_allow_are_accepted_at_any_gateway() {
+    for_all_clients(|mut cluster, choice, rate, length| {
+        let mut rng = StdRng::seed_from_u64(1);
+        let mut gateways = choice.gateways(cluster.share.gateways);
+        let size = rate.requests().get();
+        while cluster.now() < length {
+            let burst = [1, size, rng.random_range(1..=size)][rng.random_range(0..3)];
+            let gateway = gateways.next().unwrap();
+            for number in 0..burst {
+                assert_eq!(cluster.request(gateway), Ok(()), "{number} of {burst}");
+            }
+            let lost = if rate.period() > SECOND {
+                MOVING_TIME
+            } else {
+                interval(rate) * burst / 9
+            };
+            cluster.wait_until(cluster.now() + interval(rate) * burst + lost);
         }
     });
 }
@@ -160,9 +210,8 @@ fn a_client_that_waits_as_it_is_told_is_then_accepted_and_gets_its_rate() {
         let repeated = results.windows(2).filter(|pair| pair == &[false; 2]).count();
         match choice {
             Choice::Same => assert_eq!(repeated, 0),
-            // Each gateway accepts one request at once, so the client can use such a rate again before the next report.
-            _ if rate.requests().get() <= 2 => assert!(2 * repeated <= rejected, "{repeated} of {rejected}"),
-            _ => assert!(25 * repeated <= rejected, "{repeated} of {rejected}"),
+            // The key may have been used at another gateway since the last reports.
+            _ => assert!(10 * repeated <= rejected, "{repeated} of {rejected}"),
         }
         let periods = cluster.now().div_duration_f64(rate.period());
         let allowed = periods * f64::from(rate.requests().get());

@@ -122,7 +122,7 @@ fn used_requests_hold_their_share_until_the_bucket_has_regained_them() {
 
 #[test]
 fn the_demand_after_a_rejection_fades_unless_it_is_forgotten() {
-    for (is_forgotten, expected) in [(false, 50), (true, 0)] {
+    for (is_forgotten, expected) in [(false, 50), (true, 1)] {
         let (share, mut usage) = (share(Some("100/s"), 0, 4), Usage::default());
         let percent = |usage: &mut Usage, seconds| {
             Some(usage.sample(&share, SECOND * seconds)?.limits.rate.demand / 10_000)
@@ -138,14 +138,14 @@ fn the_demand_after_a_rejection_fades_unless_it_is_forgotten() {
 }
 
 #[test]
-fn the_only_request_of_a_low_rate_needs_the_whole_share_until_it_is_regained() {
+fn the_only_request_of_a_low_rate_asks_for_the_whole_share_at_once() {
     let (share, mut usage) = (share(Some("1/s"), 0, 3), Usage::default());
     usage.start(&share, SECOND).unwrap();
     assert!(usage.is_short(SECOND));
     assert_eq!(usage.sample(&share, SECOND).unwrap().limits.rate.demand, WHOLE);
     usage.set_grants(&share, both(WHOLE), SECOND, SECOND);
     assert!(!usage.is_short(SECOND));
-    for (tenths, demand) in [(19, WHOLE), (20, 0)] {
+    for (tenths, demand) in [(19, WHOLE / 10), (20, 0)] {
         usage.forget_earlier_needs();
         assert_eq!(
             usage
@@ -168,6 +168,18 @@ fn without_a_leader_the_second_retry_time_of_a_single_request_is_that_of_the_equ
         assert_eq!(usage.start(&share, now), Err(Exceeded::Rate { retry_after }));
     }
     assert_eq!(usage.start(&share, 180 * SECOND), Ok(()));
+}
+
+#[test]
+fn the_used_requests_stay_the_same_if_the_number_of_gateways_changes() {
+    for gateways in [2, 3, 4] {
+        let (before, after) = (share(Some("1/s"), 0, 3), share(Some("1/s"), 0, gateways));
+        let mut usage = Usage::default();
+        usage.set_grants(&before, both(WHOLE), SECOND, SECOND);
+        usage.start(&before, SECOND).unwrap();
+        assert!(usage.start(&after, SECOND * 19 / 10).is_err());
+        assert_eq!(usage.start(&after, 2 * SECOND), Ok(()));
+    }
 }
 
 #[test]
@@ -325,7 +337,7 @@ proptest! {
         let Some(Exceeded::Rate { retry_after }) = rejection else {
             return Err(TestCaseError::fail("the rate was not exceeded"));
         };
-        prop_assert!(usage.start(&share, now + retry_after - Duration::from_nanos(1)).is_err());
+        prop_assert!(usage.start(&share, now + retry_after - Duration::from_nanos(gateways.into())).is_err());
         prop_assert_eq!(usage.start(&share, now + retry_after), Ok(()));
     }
 
