@@ -119,8 +119,9 @@ impl Flakiness {
 
     /// As in [`Diagnosis::flaky`](super::Diagnosis::flaky). An engine that refuses requests is only busy.
     pub(super) fn notable_fault(&self) -> Option<Fault> {
-        self.last_fault
-            .filter(|&fault| self.contrast.is_evident() && fault != REFUSAL)
+        let is_notable =
+            self.contrast.is_evident() || self.probation.as_ref().is_some_and(Probation::is_long);
+        self.last_fault.filter(|&fault| is_notable && fault != REFUSAL)
     }
 
     pub(super) fn is_useful(&self) -> bool {

@@ -23,6 +23,8 @@ const MAX_DOUBLINGS: u32 = 4;
 const MIN_TIME: Duration = Duration::from_secs(3);
 /// Minimum length of a rest after the ejection. It is also the time in which another node has to offer to take over.
 const MIN_REST: Duration = Duration::from_secs(1);
+/// Bad inputs that fall on all replicas alike cause this many rests in about one of a thousand probations.
+const MANY_RESTS: u32 = 20;
 /// An engine that refuses requests is only busy, unless it has had no success for this long.
 const MAX_BUSY_TIME: Duration = Duration::from_secs(60);
 /// The weight that results keep with each rest after the ejection, so that new bad inputs can still end it.
@@ -204,6 +206,11 @@ impl Probation {
     /// Returns whether the replica leaves its requests to the others, if it may.
     pub(super) fn steps_aside(&self) -> bool {
         self.rest.is_some() || self.ejection.is_some()
+    }
+
+    /// Returns whether the replica has left its requests to the others for long. Among many bad inputs, a proof takes far longer.
+    pub(super) fn is_long(&self) -> bool {
+        self.clean_rests >= MANY_RESTS
     }
 
     /// Returns whether an overloaded stage gives more answers with the replica than without it.

@@ -99,6 +99,23 @@ fn a_flaky_replica_is_found_among_a_few_bad_inputs_and_restarted() {
 }
 
 #[test]
+fn a_flaky_replica_is_avoided_and_shown_among_many_bad_inputs() {
+    for seed in 0..SEEDS {
+        let (mut stage, mut rng) = three(seed);
+        stage.prefers_first = false;
+        let mut lost = 0;
+        let run = stage.run(90, |replica| {
+            let is_bad = rng.random_bool(0.1);
+            let is_lost = !is_bad && replica == 0 && rng.random_bool(0.3);
+            lost += u32::from(is_lost);
+            fails_if(is_bad || is_lost)
+        });
+        assert!(run.share(lost) < 0.02, "{lost} {run:?}");
+        assert_eq!(run.was_flaky, [true, false, false, false]);
+    }
+}
+
+#[test]
 fn bad_inputs_leave_all_replicas_in_use() {
     for rate in [0.01, 0.05, 0.3, 0.6] {
         for seed in 0..SEEDS {
