@@ -23,7 +23,7 @@ const MAX_DOUBLINGS: u32 = 4;
 const MIN_TIME: Duration = Duration::from_secs(3);
 /// Minimum length of a rest after the ejection. It is also the time in which another node has to offer to take over.
 const MIN_REST: Duration = Duration::from_secs(1);
-/// Bad inputs that fall on all replicas alike cause this many rests in about one of a thousand probations.
+/// Bad inputs that fall on all replicas alike almost always refute a probation before it has this many rests.
 const MANY_RESTS: u32 = 20;
 /// An engine that refuses requests is only busy, unless it has had no success for this long.
 const MAX_BUSY_TIME: Duration = Duration::from_secs(60);
