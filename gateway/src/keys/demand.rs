@@ -5,6 +5,8 @@ use std::time::Duration;
 use mosec_types::Rate;
 use mosec_types::key_use::{Limits, WHOLE};
 
+use super::share::share_of_rate;
+
 /// A demand outlasts the pauses of a client, so that its next requests need not wait for their share.
 const HALF_LIFE: Duration = Duration::from_secs(2);
 
@@ -43,8 +45,7 @@ impl Demand {
             self.per_second += weight * (f64::from(requests.started) / seconds - self.per_second);
             // A single request is no rate.
             let per_period = (self.per_second - 1.0) * rate.period().as_secs_f64();
-            let share = per_period / f64::from(rate.requests().get()) * f64::from(WHOLE);
-            self.need.rate = current.rate.max(share as u32).min(WHOLE);
+            self.need.rate = current.rate.max(share_of_rate(rate, per_period)).min(WHOLE);
         }
         if requests.has_exceeded.rate {
             self.need.rate = WHOLE;

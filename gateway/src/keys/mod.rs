@@ -4,6 +4,7 @@ mod demand;
 mod exchange;
 mod limit;
 mod list;
+mod share;
 mod shortage;
 mod subprotocol;
 
@@ -23,8 +24,9 @@ use prometheus::{IntCounter, IntGauge};
 use tokio::time::Instant;
 
 use self::exchange::Exchange;
-use self::limit::{Admission, Exceeded, Share, Usage};
+use self::limit::{Admission, Exceeded, Usage};
 pub use self::list::{KeyListError, parse_key_list};
+use self::share::Share;
 use crate::access_log;
 
 /// Name of the error for a key that is limited to other pipelines. It is not an [`ErrorCode`], because no process sends

@@ -7,7 +7,6 @@
 //!
 //! A request that exceeds the share, but not the whole limit, waits a moment for a larger grant.
 
-mod share;
 #[cfg(test)]
 mod tests;
 
@@ -16,9 +15,8 @@ use std::time::Duration;
 use mosec_types::Rate;
 use mosec_types::key_use::{KeyShare, KeyUse, LimitUse, Limits, WHOLE, equal_share};
 
-pub(super) use self::share::Share;
-use self::share::{interval, share_for, share_of_rate, speed_of};
 use super::demand::Demand;
+use super::share::{Share, interval, share_for, share_of_rate, speed_of};
 use super::shortage::Shortage;
 
 /// Validity of a share above the equal one. It outlasts one lost report.

@@ -8,7 +8,7 @@ use mosec_types::{ApiKey, Rate};
 
 /// The limits of a key, and the number of gateways that share them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::keys) struct Share {
+pub(super) struct Share {
     pub(super) rate: Option<Rate>,
     pub(super) parallel: Option<NonZeroU32>,
     pub(super) gateways: u32,
@@ -16,7 +16,7 @@ pub(in crate::keys) struct Share {
 
 /// Numbers of requests are rounded up, and are at least 1, so that every gateway accepts some.
 impl Share {
-    pub(in crate::keys) fn new(key: &ApiKey, gateways: NonZeroU32) -> Self {
+    pub(super) fn new(key: &ApiKey, gateways: NonZeroU32) -> Self {
         Self {
             rate: key.rate,
             parallel: key.parallel,
