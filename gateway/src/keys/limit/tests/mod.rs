@@ -195,10 +195,13 @@ fn a_request_waits_only_if_a_larger_share_would_allow_it() {
             usage.set_grants(&share, both(granted), SECOND, SECOND);
             assert_eq!(usage.admit(&share, SECOND, SECOND), Admission::Decided(Ok(())));
             fill(&mut usage, &share, SECOND);
-            let admission = usage.admit(&share, SECOND, SECOND);
+            let until = match usage.admit(&share, SECOND, SECOND) {
+                Admission::Waits { until } => Some(until),
+                Admission::Decided(_) => None,
+            };
             assert_eq!(
-                admission == waits_until(SECOND + MAX_WAIT),
-                waits,
+                until,
+                waits.then_some(SECOND + MAX_WAIT),
                 "{share:?} with {granted}"
             );
         }
@@ -330,7 +333,9 @@ proptest! {
     }
 
     #[test]
-    fn the_retry_time_is_exact(rate in "([2-9]|[1-9][0-9])/(s|min|h)", gateways in 1u32..5, start in 0u64..10_000) {
+    fn the_retry_time_is_exact(rate in "[1-9][0-9]?/(s|min|h)", gateways in 1u32..5, start in 0u64..10_000) {
+        // Several gateways expect a grant for a rate of one request. That case has its own test.
+        prop_assume!(gateways == 1 || !rate.starts_with("1/"));
         let (share, mut usage) = (share(Some(&rate), 0, gateways), Usage::default());
         let now = Duration::from_millis(start);
         let rejection = (0..100).find_map(|_| usage.start(&share, now).err());
