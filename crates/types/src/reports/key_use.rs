@@ -66,10 +66,12 @@ impl KeyUse {
 
     /// Returns the shares of this gateway. `others`: the uses at all other `gateways`.
     pub fn share(self, others: impl Iterator<Item = Self> + Clone, gateways: u32) -> KeyShare {
-        let sum = |part: fn(Self) -> u32| others.clone().chain([self]).map(part).map(u64::from).sum::<u64>();
+        let elsewhere = |part: fn(Self) -> u32| others.clone().map(part).fold(0, u32::saturating_add);
+        let demand = elsewhere(|it| it.limits.rate.demand).saturating_add(self.limits.rate.demand);
+        let unregained_elsewhere = elsewhere(|it| it.unregained);
         // The rate that no gateway needs refills the buckets, so that together they are as fast as one.
-        let spare = u64::from(WHOLE).saturating_sub(sum(|it| it.limits.rate.demand));
-        let unregained = sum(|it| it.unregained);
+        let spare = u64::from(WHOLE.saturating_sub(demand));
+        let unregained = u64::from(unregained_elsewhere) + u64::from(self.unregained);
         let rate = |it: Self| LimitUse {
             demand: it.limits.rate.demand + (spare * u64::from(it.unregained) / unregained.max(1)) as u32,
             ..it.limits.rate
@@ -81,7 +83,7 @@ impl KeyUse {
                 rate: grant(rate(self), others.clone().map(rate), equal),
                 parallel: grant(parallel(self), others.clone().map(parallel), equal),
             },
-            unregained_elsewhere: others.map(|it| it.unregained).fold(0, u32::saturating_add),
+            unregained_elsewhere,
         }
     }
 
