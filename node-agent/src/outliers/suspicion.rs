@@ -69,10 +69,12 @@ impl Baseline {
         self.counts.share()
     }
 
-    /// The same, but their earlier failures also fade if they have no new results.
-    fn update_and_fade(&mut self, results: Tally) -> f64 {
+    /// Like [`Self::update`], but the share is lower if their results are old or few. A high one by chance would last,
+    /// because they may get requests only during a probation.
+    fn cautious_share(&mut self, results: Tally) -> f64 {
         self.counts.failures *= KEPT;
-        self.update(results)
+        self.update(results);
+        self.counts.failures / MEMORY
     }
 }
 
@@ -89,9 +91,9 @@ impl Suspicion {
     ///
     /// The better one counts, because all replicas of a node may fail for one cause, and that node may get most requests.
     pub(super) fn record(&mut self, has_failed: bool, others: Tally, other_nodes: Option<Tally>) {
-        let mut share = self.others.update_and_fade(others);
+        let mut share = self.others.cautious_share(others);
         if let Some(other_nodes) = other_nodes {
-            share = share.min(self.other_nodes.update_and_fade(other_nodes));
+            share = share.min(self.other_nodes.cautious_share(other_nodes));
         }
         if has_failed {
             let expected = (MARGIN * share).clamp(MIN_SHARE, 1.0);

@@ -102,7 +102,6 @@ fn a_flaky_replica_is_found_among_a_few_bad_inputs_and_restarted() {
 fn a_flaky_replica_is_avoided_and_shown_among_many_bad_inputs() {
     for seed in 0..SEEDS {
         let (mut stage, mut rng) = three(seed);
-        stage.prefers_first = false;
         let mut lost = 0;
         let run = stage.run(90, |replica| {
             let is_bad = rng.random_bool(0.1);
