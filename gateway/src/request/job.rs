@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
 use mosec_dispatch::job::{self, Progress};
-use mosec_dispatch::{Outcome, Payload, Request, ResponseSink, Tunnel};
+use mosec_dispatch::{Origin, Outcome, Payload, Request, ResponseSink, Tunnel};
 use mosec_types::spec::MAX_HEADER_BYTES;
 use mosec_types::{ErrorCode, RequestId};
 use parking_lot::Mutex;
@@ -24,7 +24,7 @@ pub(crate) struct JobContext {
     pub(super) owner: String,
     /// Replaces the timeout of the pipeline.
     pub(super) deadline: Instant,
-    is_repeat: bool,
+    origin: Origin,
     started: OnceLock<Instant>,
     progress: Mutex<Option<f64>>,
     /// The exception behind an `inference internal error`. Only operators may see it.
@@ -32,12 +32,12 @@ pub(crate) struct JobContext {
 }
 
 impl JobContext {
-    pub(crate) fn new(id: &str, owner: &str, deadline: Instant, is_repeat: bool) -> Arc<Self> {
+    pub(crate) fn new(id: &str, owner: &str, deadline: Instant, origin: Origin) -> Arc<Self> {
         Arc::new(Self {
             id: id.to_owned(),
             owner: owner.to_owned(),
             deadline,
-            is_repeat,
+            origin,
             started: OnceLock::new(),
             progress: Mutex::default(),
             exception: OnceLock::new(),
@@ -82,8 +82,7 @@ impl JobContext {
             return Err(ErrorCode::BadRequest);
         }
         request.headers = [line.as_bytes(), &request.headers].concat().into();
-        request.origin = mosec_dispatch::Origin::JOB;
-        request.origin.is_repeat = self.is_repeat;
+        request.origin = self.origin;
         request.responder.wrap(|sink| JobSink {
             sink,
             job: self.clone(),

@@ -1,7 +1,9 @@
 //! Decides whether a replica leaves the repeat of a job to the others (ADR 82). Pure.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
+use mosec_types::RequestId;
 use tokio::time::Instant;
 
 use super::MIN_FAILURES;
@@ -14,11 +16,23 @@ const RETURN_TIME: Duration = Duration::from_secs(60);
 const RESTART_TIME: Duration = Duration::from_secs(1800);
 /// Time for which failed repeats keep others away. It is short, because one bad job may have caused them all.
 const SUSPICION_TIME: Duration = Duration::from_secs(10);
+const MAX_REMEMBERED_JOBS: usize = 256;
+
+/// A run of a job that has failed before.
+#[derive(Clone, Copy)]
+pub(crate) struct Repeat {
+    /// All runs of a job have this ID.
+    pub(crate) job: RequestId,
+    /// As in [`Origin::is_likely_bad`](mosec_dispatch::Origin::is_likely_bad).
+    pub(crate) is_likely_bad: bool,
+}
 
 /// The state of one replica since its last success.
 #[derive(Default)]
 pub(super) struct Detour {
     failed_repeats: u32,
+    /// The jobs of those repeats, newest first.
+    failed_jobs: VecDeque<RequestId>,
     suspected_until: Option<Instant>,
     /// When it was last in doubt and another was not. The last replica to come into doubt therefore takes the repeats.
     avoided_at: Option<Instant>,
@@ -27,8 +41,10 @@ pub(super) struct Detour {
 
 impl Detour {
     /// `other_failures`: those of other requests since the last success.
-    pub(super) fn record_failed_repeat(&mut self, other_failures: u32, now: Instant) {
+    pub(super) fn record_failed_repeat(&mut self, job: RequestId, other_failures: u32, now: Instant) {
         self.failed_repeats = self.failed_repeats.saturating_add(1);
+        self.failed_jobs.truncate(MAX_REMEMBERED_JOBS - 1);
+        self.failed_jobs.push_front(job);
         if self.failed_repeats.saturating_add(other_failures) >= MIN_FAILURES {
             self.suspected_until = Some(now + SUSPICION_TIME);
         }
@@ -51,12 +67,23 @@ impl Detour {
     }
 
     /// Returns whether the replica closes instead of taking a repeat. `has_better`: whether another is not suspected.
-    pub(super) fn begin(&mut self, has_better: bool, awaits_restart: bool, now: Instant) -> bool {
+    pub(super) fn begin(
+        &mut self,
+        repeat: Repeat,
+        has_better: bool,
+        awaits_restart: bool,
+        now: Instant,
+    ) -> bool {
         let wait = if awaits_restart { RESTART_TIME } else { RETURN_TIME };
-        let closes =
-            self.avoided_at.is_some_and(|at| now < at + wait) || has_better && self.is_suspected(now);
+        let is_avoided = self.avoided_at.is_some_and(|at| now < at + wait);
+        let closes = is_avoided || has_better && self.is_risky_for(repeat, now);
         self.closed_until = closes.then(|| now + CLOSED_TIME);
         closes
+    }
+
+    /// Among many bad jobs, healthy replicas often fail several runs in a row. They would idle if they closed each time.
+    fn is_risky_for(&self, repeat: Repeat, now: Instant) -> bool {
+        self.is_suspected(now) && (!repeat.is_likely_bad || self.failed_jobs.contains(&repeat.job))
     }
 
     /// Returns when the replica opens again, if it is closed.

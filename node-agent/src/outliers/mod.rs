@@ -23,11 +23,12 @@ use std::mem::take;
 use std::time::Duration;
 
 use mosec_dispatch::AffinityKey;
-use mosec_types::ReplicaId;
 use mosec_types::peers::{Peers, Pressure, Speed, StrictTally, Tally};
+use mosec_types::{ReplicaId, RequestId};
 use tokio::time::Instant;
 
 use self::detour::Detour;
+pub(crate) use self::detour::Repeat;
 use self::doubt::Doubt;
 use self::failing_keys::FailingKeys;
 use self::flakiness::{Flakiness, StageResults};
@@ -80,7 +81,7 @@ pub(crate) enum Verdict {
     /// For example an error of the client or of a callee.
     Neutral,
     /// The job has failed before. It raises no doubt, because one bad input would count several times.
-    FailedRepeat,
+    FailedRepeat(RequestId),
     /// An engine has responded with 429. It raises no doubt, because the engine may only be busy.
     Refusal,
     Failure(Fault),
@@ -244,9 +245,11 @@ impl Outliers {
     pub(crate) fn record(&mut self, replica: ReplicaId, attempt: Attempt, now: Instant) -> bool {
         match attempt.verdict {
             Verdict::Neutral => return false,
-            Verdict::FailedRepeat => {
+            Verdict::FailedRepeat(job) => {
                 if let Some(record) = self.replicas.get_mut(&replica) {
-                    record.detour.record_failed_repeat(record.failures_in_a_row, now);
+                    record
+                        .detour
+                        .record_failed_repeat(job, record.failures_in_a_row, now);
                 }
             }
             Verdict::Refusal => self.record_strictly(replica, &attempt, Some(REFUSAL), now),
@@ -388,7 +391,7 @@ impl Outliers {
     }
 
     /// Returns whether a replica leaves the repeat of a job to the others. The next review then closes it for a moment.
-    pub(crate) fn divert_repeat(&mut self, replica: ReplicaId, now: Instant) -> bool {
+    pub(crate) fn divert_repeat(&mut self, replica: ReplicaId, repeat: Repeat, now: Instant) -> bool {
         let has_better = self.peers.is_some_and(|(_, it)| it.can_take_over)
             || self
                 .replicas
@@ -400,7 +403,7 @@ impl Outliers {
         self.replicas
             .get_mut(&replica)
             .filter(|_| !is_best)
-            .is_some_and(|it| it.detour.begin(has_better, awaits_restart, now))
+            .is_some_and(|it| it.detour.begin(repeat, has_better, awaits_restart, now))
     }
 
     fn is_restarting(&self) -> bool {

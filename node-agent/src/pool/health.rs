@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::worker::Worker;
 use super::{Pool, State};
-use crate::outliers::{Access, Attempt, Outliers, QueueLimits};
+use crate::outliers::{Access, Attempt, Outliers, QueueLimits, Repeat};
 use crate::status::StatusBoard;
 
 /// Number of remembered requests with a failed call. Their callers usually respond at once.
@@ -61,12 +61,12 @@ impl Pool {
 
     /// Closes a worker for a moment if it should leave the repeat of a job to another. Returns whether it is closed.
     #[cold]
-    pub(super) fn divert_repeat(&self, worker: &Worker, state: &State) -> bool {
+    pub(super) fn divert_repeat(&self, worker: &Worker, repeat: Repeat, state: &State) -> bool {
         let is_diverted = self
             .health
             .outliers
             .lock()
-            .divert_repeat(worker.replica, Instant::now());
+            .divert_repeat(worker.replica, repeat, Instant::now());
         if is_diverted {
             self.apply_standings(state);
         }

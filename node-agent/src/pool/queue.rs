@@ -205,7 +205,10 @@ impl Pool {
                 self.send_queue_at(Instant::now() + EXPIRY_CHECK_INTERVAL, state);
                 return None;
             };
-            if queued.request.origin.is_repeat && self.divert_repeat(&worker, state) {
+            if queued
+                .repeat()
+                .is_some_and(|it| self.divert_repeat(&worker, it, state))
+            {
                 return self.plan_batch(state);
             }
             return Some((first, worker, limits));
@@ -218,7 +221,7 @@ impl Pool {
         };
         let (first, queued) = state.queue.next(self.limits.max_requests, can_run)?;
         let (pinned, affinity) = (state.pinned_worker(queued).cloned(), queued.request.affinity);
-        let is_repeat = queued.request.origin.is_repeat && pinned.is_none();
+        let repeat = queued.repeat().filter(|_| pinned.is_none());
         let (is_part, runs_alone) = (queued.part.is_some(), queued.runs_alone);
         if (is_part && self.holds_parts(state)) || (!runs_alone && self.awaits_rest(state)) {
             return None;
@@ -228,7 +231,7 @@ impl Pool {
             (None, Some(key)) => state.pick_worker_by_affinity(key)?,
             (None, None) => state.pick_worker(|_| true)?,
         };
-        if is_repeat && self.divert_repeat(&worker, state) {
+        if repeat.is_some_and(|it| self.divert_repeat(&worker, it, state)) {
             return self.plan_batch(state);
         }
         Some((first, worker, limits))

@@ -15,6 +15,8 @@ const KEY_LINE: &str = "@key";
 const CALLER_LINE: &str = "@caller";
 const FOLLOW_UP_LINE: &str = "@follow-up";
 const REPEAT_LINE: &str = "@repeat";
+/// A value of that line. Agents up to release 0.4 ignore it.
+const LIKELY_BAD: &str = "likely-bad";
 
 /// Where a request comes from. Later stages and calls inherit it. The default is a client without an API key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -24,6 +26,8 @@ pub struct Origin {
     pub is_job: bool,
     /// Whether the job has failed before. It then gets a batch of its own, and avoids failing replicas.
     pub is_repeat: bool,
+    /// Whether this is a repeat, and the latest jobs that failed have done so on each replica that they tried.
+    pub is_likely_bad: bool,
     pub call: Option<CallOrigin>,
 }
 
@@ -42,6 +46,7 @@ impl Origin {
         key: None,
         is_job: true,
         is_repeat: false,
+        is_likely_bad: false,
         call: None,
     };
 
@@ -73,10 +78,16 @@ impl Origin {
             return Self::default();
         }
         let is_job = lines::find(headers, job::LINE_NAME).is_some();
+        let repeat = if is_job {
+            lines::find(headers, REPEAT_LINE)
+        } else {
+            None
+        };
         Self {
             key: lines::find_number(headers, KEY_LINE),
             is_job,
-            is_repeat: is_job && lines::find(headers, REPEAT_LINE).is_some(),
+            is_repeat: repeat.is_some(),
+            is_likely_bad: repeat == Some(LIKELY_BAD.as_bytes()),
             call: lines::find_number(headers, CALLER_LINE).map(|caller| CallOrigin {
                 caller: StageIndex(caller),
                 began: now,
@@ -94,7 +105,8 @@ impl Origin {
             let _ = writeln!(added, "{}:", job::LINE_NAME);
         }
         if self.is_repeat && lacks(REPEAT_LINE) {
-            let _ = writeln!(added, "{REPEAT_LINE}:");
+            let value = if self.is_likely_bad { LIKELY_BAD } else { "" };
+            let _ = writeln!(added, "{REPEAT_LINE}:{value}");
         }
         if let Some(key) = self.key.filter(|_| lacks(KEY_LINE)) {
             let _ = writeln!(added, "{KEY_LINE}:{key}");

@@ -163,7 +163,17 @@ fn an_origin_crosses_a_link_wherever_its_lines_stand() {
         is_repeat: true,
         ..Origin::JOB
     };
-    for origin in [Origin::default(), Origin::JOB, repeat, Origin::client(Some("a"))] {
+    let likely_bad = Origin {
+        is_likely_bad: true,
+        ..repeat
+    };
+    for origin in [
+        Origin::default(),
+        Origin::JOB,
+        repeat,
+        likely_bad,
+        Origin::client(Some("a")),
+    ] {
         let call = |is_follow_up| origin.of_call(mosec_types::StageIndex(3), now, is_follow_up);
         for origin in [origin, call(false), call(true)] {
             for headers in ["", "traceparent:x\n", "from:@job:a\n@query:@key:1\n"] {

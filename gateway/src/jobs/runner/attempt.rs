@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_dispatch::Origin;
 use mosec_jobs::{Claim, Hold, Response, Retry, Store};
 use mosec_types::Revision;
 use tokio::time::{Instant, sleep};
@@ -58,7 +59,12 @@ pub(super) async fn run(
     abort: &CancellationToken,
 ) -> End {
     let deadline = Instant::now() + claim.expires_in + EXPIRY_MARGIN;
-    let context = JobContext::new(&claim.id, &claim.owner, deadline, repeat.is_some());
+    let origin = Origin {
+        is_repeat: repeat.is_some(),
+        is_likely_bad: repeat.is_some_and(|it| it.is_likely_bad),
+        ..Origin::JOB
+    };
+    let context = JobContext::new(&claim.id, &claim.owner, deadline, origin);
     let end = tokio::select! {
         // A job that was cancelled since its claim must not start, and a result counts more than the end of a drain.
         biased;

@@ -248,6 +248,7 @@ impl Lane {
         let repeat = record.map(|record| Repeat {
             failed: record.revision,
             working: self.blame.working_revision(),
+            is_likely_bad: self.blame.is_likely_bad(&record, at),
         });
         let looks_up = repeat.is_some_and(|it| it.working.is_none()) && at >= self.next_lookup;
         if looks_up {
@@ -341,7 +342,8 @@ impl Lane {
         };
         match *end {
             End::Finished(_, Evidence::Success(revision)) => {
-                self.blame.record_success(run(revision), Instant::now());
+                self.blame
+                    .record_success(run(revision), job.record, Instant::now());
                 None
             }
             End::Finished(

@@ -18,11 +18,12 @@ use crate::request::{self, job::JobContext};
 use crate::routing::route::Route;
 use crate::shared::Shared;
 
-/// The revisions by which a job that has failed selects its next one.
+/// The facts by which a job that has failed selects its next revision and replica.
 #[derive(Clone, Copy)]
 pub(super) struct Repeat {
     pub(super) failed: Revision,
     pub(super) working: Option<Revision>,
+    pub(super) is_likely_bad: bool,
 }
 
 /// Returns the complete response, and its route unless the gateway has refused the job or its result.
@@ -73,7 +74,7 @@ async fn run(
         Ok(admitted) => admitted,
         Err(reply) => return (reply, None),
     };
-    if let Some(Repeat { failed, working }) = repeat {
+    if let Some(Repeat { failed, working, .. }) = repeat {
         let selected =
             shared
                 .router

@@ -1,6 +1,7 @@
 //! Runs the policy for the nodes of a stage in virtual time.
 
 mod flaky;
+mod repeats;
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -357,91 +358,4 @@ fn one_key_ejects_the_only_worker_of_a_node_unless_it_fails_elsewhere_too() {
         }
         assert_eq!(here.ejected(), expected, "{elsewhere:?}");
     }
-}
-
-/// Lets one of two replicas fail three times, and returns which of them then divert a repeat.
-fn fail_thrice(outliers: &mut Outliers, id: usize, verdict: Verdict, now: Instant) -> [bool; 2] {
-    let attempt = Attempt {
-        verdict,
-        access: Access::Full,
-        time: Duration::ZERO,
-        affinity: None,
-    };
-    outliers.review(&PAIR, now);
-    for _ in 0..3 {
-        outliers.record(PAIR[id].0, attempt, now);
-        outliers.review(&PAIR, now);
-    }
-    PAIR.map(|(id, _)| outliers.divert_repeat(id, now))
-}
-
-#[test]
-fn repeats_avoid_a_failing_replica_but_never_all() {
-    for verdict in [FAILURE, Verdict::FailedRepeat] {
-        let (mut outliers, now) = (Outliers::default(), Instant::now());
-        assert_eq!(fail_thrice(&mut outliers, 0, verdict, now), [true, false]);
-        assert!(!fail_thrice(&mut outliers, 1, verdict, now)[1]);
-        assert!(!outliers.report(now).can_take_over);
-    }
-}
-
-#[test]
-fn repeats_wait_for_the_restart_of_the_working_replica_for_a_limited_time() {
-    let (mut outliers, start) = (Outliers::default(), Instant::now());
-    fail_thrice(&mut outliers, 0, FAILURE, start);
-    for (seconds, access) in [(30, Access::Closed), (1700, Access::Closed), (1801, Access::Full)] {
-        let now = start + SECOND * seconds;
-        outliers.divert_repeat(ReplicaId(0), now);
-        assert_eq!(outliers.review(&PAIR[..1], now)[0].access, access);
-    }
-}
-
-#[test]
-fn repeats_wait_long_only_for_a_node_that_reports_a_restart() {
-    let (mut here, mut there, start) = (Outliers::default(), Outliers::default(), Instant::now());
-    there.review(&PAIR[..1], start);
-    here.set_peers(there.report(start), start);
-    fail_thrice(&mut here, 0, FAILURE, start);
-    fail_thrice(&mut here, 1, FAILURE, start);
-    let now = start + SECOND * 600;
-    there.review(&[], now);
-    for is_restarting in [true, false] {
-        here.set_peers(there.report(now), now);
-        here.review(&PAIR, now);
-        assert_eq!(here.divert_repeat(ReplicaId(0), now), is_restarting);
-        there.remove(ReplicaId(0));
-    }
-}
-
-#[test]
-fn repeats_return_to_the_last_working_replica_if_all_are_in_doubt() {
-    let (mut working, mut broken, start) = (Outliers::default(), Outliers::default(), Instant::now());
-    let run = |node: &mut Outliers, verdicts: &[Verdict], now| {
-        node.review(&PAIR[..1], now);
-        for &verdict in verdicts {
-            let attempt = Attempt {
-                verdict,
-                access: Access::Full,
-                time: Duration::ZERO,
-                affinity: None,
-            };
-            node.record(ReplicaId(0), attempt, now);
-        }
-        node.review(&PAIR[..1], now);
-    };
-    run(&mut broken, &[FAILURE; 3], start);
-    run(&mut working, &[Verdict::Success], start);
-    broken.set_peers(working.report(start), start);
-    run(&mut broken, &[], start);
-
-    // The broken replica still waits for a trial, so it offers to take over when bad jobs fail on the other.
-    let now = start + SECOND * 6;
-    working.set_peers(broken.report(now), now);
-    run(&mut working, &[FAILURE; 3], now);
-    broken.set_peers(working.report(now), now);
-    assert!(working.divert_repeat(ReplicaId(0), now) && broken.divert_repeat(ReplicaId(0), now));
-
-    let now = now + SECOND;
-    working.set_peers(broken.report(now), now);
-    assert!(!working.divert_repeat(ReplicaId(0), now) && broken.divert_repeat(ReplicaId(0), now));
 }

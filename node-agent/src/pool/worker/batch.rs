@@ -12,7 +12,7 @@ use mosec_types::{ErrorCode, Span, SpanKind, StageIndex};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::outliers::{Access, Verdict};
+use crate::outliers::{Access, Repeat, Verdict};
 use crate::pool::Pool;
 use crate::pool::credit_windows::ExtraCredit;
 use crate::pool::worker::Worker;
@@ -59,6 +59,14 @@ impl Queued for QueuedRequest {
 }
 
 impl QueuedRequest {
+    /// Returns `None` unless this is the repeat of a job.
+    pub(crate) fn repeat(&self) -> Option<Repeat> {
+        self.request.origin.is_repeat.then_some(Repeat {
+            job: self.request.id,
+            is_likely_bad: self.request.origin.is_likely_bad,
+        })
+    }
+
     /// Returns a long list. Its upstream sends it again in its own batch, so that several lists can go to different nodes.
     pub(super) fn give_back(self) {
         if self.owner.link().is_some() {

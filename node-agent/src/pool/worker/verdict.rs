@@ -141,7 +141,7 @@ impl Pool {
 
 fn mark_repeat(request: &Request, verdict: Verdict) -> Verdict {
     match verdict {
-        Verdict::Failure(_) if request.origin.is_repeat => Verdict::FailedRepeat,
+        Verdict::Failure(_) if request.origin.is_repeat => Verdict::FailedRepeat(request.id),
         _ => verdict,
     }
 }

@@ -37,6 +37,8 @@ const MAX_SUSPECTS: usize = 1000;
 const MAX_BATCHES: usize = 5;
 /// After this many jobs have failed for good without a witness, the following ones are not repeated.
 const HOPELESS: u32 = 16;
+/// After this many bad jobs, and no good one that has failed twice, the next suspects are likely bad too.
+const MANY_BAD_JOBS: u32 = 3;
 /// A job that starts after such a pause belongs to other work.
 const IDLE_TIME: Duration = Duration::from_secs(5);
 
@@ -75,6 +77,13 @@ pub(super) struct Record {
     isolation: usize,
     probe: Probe,
     is_overdue: bool,
+}
+
+impl Record {
+    /// Returns whether the next run is the last one, and would start within [`TAKEOVER_TIME`] of the failure.
+    fn is_last_run_early(&self, now: Instant) -> bool {
+        self.failures == MAX_FAILURES - 1 && now < self.failed_at + TAKEOVER_TIME
+    }
 }
 
 /// A repeat that only looks for the end of an outage. Its failure does not count.
@@ -123,6 +132,8 @@ pub(super) struct Blame<T> {
     last_failure: Option<(Instant, Revision)>,
     /// Recent jobs that have failed for good without a witness.
     unwitnessed: u32,
+    /// Jobs that have failed for good with witnesses, since the last success of one that had failed twice.
+    bad_in_a_row: u32,
     /// The latest batches that have outlasted a wait. Their next block of bad lines gets only the short one.
     bad_batches: Vec<String>,
 }
@@ -139,11 +150,17 @@ impl<T> Blame<T> {
             dead_engine: None,
             last_failure: None,
             unwitnessed: 0,
+            bad_in_a_row: 0,
             bad_batches: Vec::new(),
         }
     }
 
-    pub(super) fn record_success(&mut self, run: Run, now: Instant) {
+    /// `earlier`: the record of the job, if this was a repeat.
+    pub(super) fn record_success(&mut self, run: Run, earlier: Option<Record>, now: Instant) {
+        // The first failure may have been that of a neighbor in its batch.
+        if earlier.is_some_and(|it| it.failures > 1) {
+            self.bad_in_a_row = 0;
+        }
         if !self.has_success_since(run.started) {
             self.witness = Some(Witness {
                 time: run.started..now,
@@ -214,6 +231,8 @@ impl<T> Blame<T> {
         }
         if is_overdue || is_hopeless {
             self.unwitnessed = (self.unwitnessed + 1).min(2 * HOPELESS);
+        } else {
+            self.bad_in_a_row = self.bad_in_a_row.saturating_add(1);
         }
         None
     }
@@ -258,8 +277,7 @@ impl<T> Blame<T> {
             let is_replaced = load.revision.is_some_and(|it| it != record.revision);
             let has_reason =
                 is_overdue || record.is_overdue || is_replaced || blame.has_success_since(record.failed_at);
-            let is_last = record.failures == MAX_FAILURES - 1;
-            let is_early = load.is_cluster && is_last && now < record.failed_at + TAKEOVER_TIME;
+            let is_early = load.is_cluster && record.is_last_run_early(now);
             record.failures == 1 || has_reason && !is_early && !blame.has_dead_engine(now)
         };
         let mut index = 0;
@@ -357,6 +375,12 @@ impl<T> Blame<T> {
 
     pub(super) fn waiting(&self) -> usize {
         self.waiting.len()
+    }
+
+    /// Returns whether a repeat that starts now would probably fail on any replica, because the latest suspects have.
+    pub(super) fn is_likely_bad(&self, record: &Record, now: Instant) -> bool {
+        // Replicas may have just begun to fail. The repeats of other jobs need some time to show that.
+        self.bad_in_a_row >= MANY_BAD_JOBS && !record.is_last_run_early(now)
     }
 
     /// Returns the revision of the latest witness.

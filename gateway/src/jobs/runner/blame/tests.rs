@@ -154,7 +154,7 @@ impl Running {
             .fault
             .map(|fault| blame.judge(run, fault, self.record, 0, now))
         {
-            None => blame.record_success(run, now),
+            None => blame.record_success(run, self.record, now),
             Some(Some(record)) => blame.keep(self.job, record),
             Some(None) => return Some(self.job),
         }
@@ -277,4 +277,34 @@ fn few_jobs_outlast_an_outage_that_clients_see_and_notice_its_end() {
         let ended = route.run();
         assert!(ended.failed.is_empty() && ended.seconds < 80);
     }
+}
+
+#[test]
+fn repeats_are_likely_bad_after_several_bad_jobs_until_one_succeeds_after_two_failures() {
+    let (mut blame, now) = (Blame::<()>::new(), Instant::now());
+    let run = Run {
+        started: now,
+        revision: Revision(1),
+        batch: None,
+        waited: Duration::ZERO,
+        has_batch_succeeded: false,
+    };
+    let fail = |blame: &mut Blame<()>, times| {
+        (0..times).fold(None, |record, _| {
+            blame.judge(run, Fault::Contained, record, 0, now)
+        })
+    };
+    let [once, twice, thrice] = [1, 2, 3].map(|times| fail(&mut blame, times).unwrap());
+    for _ in 0..MANY_BAD_JOBS {
+        assert!(!blame.is_likely_bad(&once, now));
+        assert!(fail(&mut blame, MAX_FAILURES).is_none());
+    }
+    assert!(blame.is_likely_bad(&once, now) && blame.is_likely_bad(&twice, now));
+    assert!(!blame.is_likely_bad(&thrice, now) && blame.is_likely_bad(&thrice, now + TAKEOVER_TIME));
+
+    blame.record_success(run, None, now);
+    blame.record_success(run, Some(once), now);
+    assert!(blame.is_likely_bad(&once, now));
+    blame.record_success(run, Some(twice), now);
+    assert!(!blame.is_likely_bad(&once, now));
 }
