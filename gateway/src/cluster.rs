@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use futures_util::future::BoxFuture;
 use mosec_dispatch::{DispatchMetrics, Links, Outages, Registry};
 use mosec_telemetry::{MetricsRegistry, register_identity, register_process};
 use mosec_types::load::LoadReport;
@@ -15,7 +16,6 @@ use mosec_types::recent::Recent;
 use mosec_types::traffic::Counts;
 use mosec_types::{Revision, StageKey};
 use mosec_wire::control::{ClientConfig, ControlClient, GatewayReport, TopologyCache, renew_periodically};
-use mosec_wire::link::BoxFuture;
 use mosec_wire::link::transport::{QuicConnector, Settings};
 use mosec_wire::tls::LiveIdentity;
 use tokio::time::MissedTickBehavior;

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use futures_util::future::BoxFuture;
 use mosec_dispatch::{Links, Registry};
 use mosec_telemetry::MetricsRegistry;
 use mosec_types::traffic::Counts;
 use mosec_types::{PipelineSpec, Revision, StageKey, Topology};
-use mosec_wire::link::BoxFuture;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::Instant;

@@ -14,7 +14,7 @@ use mosec_telemetry::traces::TraceOptions;
 use mosec_telemetry::{Program, create_runtime, stop_on_signal};
 use mosec_types::units::{parse_duration, parse_mebibytes, parse_number};
 use mosec_types::{Gpu, NodeId};
-use mosec_wire::control::{JoinTarget, host_name, load_or_join, parse_address};
+use mosec_wire::control::{JoinTarget, load_or_join, parse_address};
 use mosec_wire::tls::Role;
 
 use crate::cluster::service;
@@ -198,7 +198,7 @@ fn run(args: Args) -> anyhow::Result<()> {
     let host_resources = HostResources::acquire(args.listen, args.advertise, args.admin, args.data_dir);
     let host_resources = runtime.block_on(host_resources)?;
     let isolation = isolation.map(Isolation::open).transpose()?.flatten();
-    let host = host_name();
+    let host = mosec_wire::system::host::short_name();
     let target = JoinTarget {
         dir: &args.identity,
         control_plane: &args.control_plane,

@@ -4,25 +4,23 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use mosec_dispatch::{Links, Target, TargetId};
 use mosec_telemetry::saturating_i64;
 use mosec_types::peers::Pressure;
 use mosec_types::{StageKey, Topology, recent};
-use mosec_wire::link::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use crate::agent::Agent;
-use crate::code;
-use crate::gpus;
 use crate::host::IdleMeter;
 use crate::host::usage::{Meter, SCHEDULE_STEP, Schedule};
 use crate::pool::credit_windows::Upstream;
 use crate::pool::queue::PoolTarget;
 use crate::pool::rooms::Rooms;
-use crate::reconcile;
 use crate::secrets::SecretStore;
+use crate::{code, gpus, reconcile};
 
 /// Interval of [`Agent::run_maintenance`].
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);

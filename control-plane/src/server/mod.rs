@@ -11,12 +11,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use mosec_telemetry::{MetricsRegistry, register_identity, register_process};
 use mosec_types::units::to_millis;
 use mosec_wire::control::proto::control_plane_server::ControlPlaneServer;
 use mosec_wire::control::raft::raft_server::RaftServer;
 use mosec_wire::control::{ClientConfig, ControlClient, EndpointError, MAX_MESSAGE_BYTES};
-use mosec_wire::link::BoxFuture;
 use mosec_wire::tls::LiveIdentity;
 use openraft::{BasicNode, SnapshotPolicy};
 use tokio::net::TcpListener;

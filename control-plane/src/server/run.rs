@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, TryFutureExt as _};
 use mosec_wire::control::renew_periodically;
-use mosec_wire::link::BoxFuture;
 use mosec_wire::tls::TlsError;
 use openraft::BasicNode;
 use openraft::error::{InitializeError, RaftError};

@@ -4,13 +4,14 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::stream;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use hyper::header::CONTENT_LENGTH;
 use mosec_dispatch::Payload;
 use mosec_dispatch::large::Pieces;
-use mosec_wire::link::{BoxFuture, PayloadFile};
+use mosec_wire::link::PayloadFile;
 
 use super::response::HttpResponse;
 use super::response_body::{BodyError, ResponseBody};

@@ -8,7 +8,7 @@ use mosec_jobs::{Error, Job, Outcome, Removed, Status, Store};
 use serde::Serialize;
 
 use super::caller::Caller;
-use super::{failure, message};
+use super::{failure, message, payload};
 use crate::http::errors::{self, ErrorFormat};
 use crate::http::file_body;
 use crate::http::response::{self, HttpResponse};
@@ -102,7 +102,7 @@ async fn result(shared: &Shared, store: &Store, id: &str, owner: &str, format: E
         }
     }
     let body = match &outcome {
-        Some(Outcome::Response(stored)) => Some(store.open(&stored.message).1),
+        Some(Outcome::Response(stored)) => Some(payload::open(store, &stored.message).1),
         _ => None,
     };
     let mut response = replay(status, outcome, format);

@@ -11,6 +11,7 @@ mod failure;
 mod large;
 mod message;
 mod operator;
+mod payload;
 mod prefer;
 mod queue;
 mod runner;

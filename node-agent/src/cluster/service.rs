@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use mosec_dispatch::{DispatchMetrics, Links, Registry};
 use mosec_files::temp::LockedDir;
 use mosec_telemetry::{Admin, register_identity, register_process};
@@ -16,7 +17,6 @@ use mosec_wire::control::{
     ClientConfig, ControlClient, ControlError, Heartbeats, Registration, TopologyCache, host_of,
     reachable_address, renew_periodically,
 };
-use mosec_wire::link::BoxFuture;
 use mosec_wire::link::transport::{ListenerConfig, QuicConnector, QuicListener, ResetSecret, Settings};
 use mosec_wire::tls::{LiveIdentity, Role};
 use tokio::sync::{mpsc, watch};

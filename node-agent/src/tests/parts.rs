@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use mosec_dispatch::{Connect, DispatchMetrics, Dispatcher, Links, Outcome, Registry, StageConfig};
 use mosec_types::ErrorCode;
 use mosec_types::spec::Batching;
 use mosec_types::topology::Node;
 use mosec_wire::LinkError;
-use mosec_wire::link::BoxFuture;
 use mosec_wire::link::transport::{Connection, in_memory};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};

@@ -4,11 +4,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use mosec_dispatch::{Connect, DispatchMetrics, Links, Registry, StageConfig};
 use mosec_types::topology::Node;
 use mosec_types::{ErrorCode, NodeId};
 use mosec_wire::LinkError;
-use mosec_wire::link::BoxFuture;
 use mosec_wire::link::transport::{Connection, in_memory};
 use tokio_util::sync::CancellationToken;
 

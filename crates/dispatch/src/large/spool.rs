@@ -5,12 +5,14 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use mosec_types::ErrorCode;
 use mosec_wire::Payload;
-use mosec_wire::link::{BoxFuture, PayloadFile};
+use mosec_wire::link::PayloadFile;
 use tokio::task::spawn_blocking;
 
 use super::THRESHOLD_BYTES;

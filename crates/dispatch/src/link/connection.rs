@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_types::NodeId;
+use mosec_types::topology::MAX_PAUSE;
 use mosec_wire::LinkError;
 use mosec_wire::link::frame::{Frame, FrameError};
-use mosec_wire::link::transport::{CloseCode, Connection, FrameReceiver, MAX_PAUSE, TunnelListener};
+use mosec_wire::link::transport::{CloseCode, Connection, FrameReceiver, TunnelListener};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 

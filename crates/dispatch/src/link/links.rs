@@ -4,10 +4,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use mosec_types::topology::{Node, NodeHealth};
 use mosec_types::{NodeId, Topology};
 use mosec_wire::LinkError;
-use mosec_wire::link::BoxFuture;
 use mosec_wire::link::transport::{Connection, FrameSender, QuicConnector};
 use rand::Rng as _;
 use tokio::task::JoinSet;

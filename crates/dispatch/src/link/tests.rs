@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use mosec_telemetry::MetricsRegistry;
 use mosec_types::topology::{Node, NodeHealth};
 use mosec_types::{ErrorCode, Incarnation, NodeId, RouteIndex, Unreachable};
-use mosec_wire::link::BoxFuture;
 use mosec_wire::link::frame::{DEFAULT_MAX_BODY_BYTES, Frame};
 use mosec_wire::link::transport::{
     self, CloseCode, Connection, ListenerConfig, QuicConnector, QuicListener, Settings,
@@ -412,7 +412,7 @@ async fn a_request_that_exceeds_the_frame_limit_fails_and_returns_its_credit() {
 #[tokio::test(start_paused = true)]
 async fn a_silent_agent_loses_its_link() {
     let (bench, mut silent) = Bench::without_heartbeats(1);
-    let _outcome = bench.submit_with(|request| request.deadline += transport::MAX_PAUSE);
+    let _outcome = bench.submit_with(|request| request.deadline += mosec_types::topology::MAX_PAUSE);
     silent.batch().await;
     let mut next = bench.connect();
     assert_eq!(next.batch().await.items[0].losses, 1);
@@ -447,7 +447,7 @@ async fn a_silent_agent_keeps_the_requests_that_would_be_lost() {
 #[tokio::test(start_paused = true)]
 async fn requests_wait_for_the_only_node_while_it_is_silent() {
     let (bench, mut silent) = Bench::without_heartbeats(1);
-    let running = bench.submit_with(|request| request.deadline += transport::MAX_PAUSE);
+    let running = bench.submit_with(|request| request.deadline += mosec_types::topology::MAX_PAUSE);
     let batch = silent.batch().await;
     tokio::time::sleep(GRACE * 10).await;
     let _queued = bench.submit(0);

@@ -1,11 +1,9 @@
 //! Writes and reads the files with the large requests and results of jobs (ADR 87).
 
-use std::sync::Arc;
 use std::{fmt, io};
 
 use bytes::Bytes;
-use mosec_wire::Payload;
-use mosec_wire::link::{BoxFuture, PayloadFile};
+use futures_util::future::BoxFuture;
 
 use super::upload::{Content, Upload};
 use crate::job::FILE_MARK;
@@ -33,13 +31,15 @@ impl Store {
         self.begin_upload(owner, bytes, Content::Result).await
     }
 
-    /// Returns the head and the body of a message, which may refer to a file.
-    pub fn open<'a>(&self, message: &'a Message) -> (&'a [u8], Payload) {
-        let Some((id, size, head)) = message.file() else {
-            return (&message.head, Payload::Bytes(message.body.clone()));
+    /// Returns the head and the body of a message, if its body is a file.
+    pub fn open_body<'a>(&self, message: &'a Message) -> Option<(&'a [u8], StoredBody)> {
+        let (id, size, head) = message.file()?;
+        let body = StoredBody {
+            store: self.clone(),
+            id: id.to_owned(),
+            size,
         };
-        let (store, id) = (self.clone(), id.to_owned());
-        (head, Payload::File(Arc::new(StoredBody { store, id, size })))
+        Some((head, body))
     }
 }
 
@@ -66,7 +66,8 @@ impl AsRef<[u8]> for OwningHead {
     }
 }
 
-struct StoredBody {
+/// The body of a message that is too large for its row.
+pub struct StoredBody {
     store: Store,
     id: String,
     size: usize,
@@ -78,12 +79,13 @@ impl fmt::Debug for StoredBody {
     }
 }
 
-impl PayloadFile for StoredBody {
-    fn size(&self) -> usize {
+impl StoredBody {
+    pub fn size(&self) -> usize {
         self.size
     }
 
-    fn read(self: Arc<Self>, offset: usize) -> BoxFuture<'static, io::Result<Bytes>> {
+    /// Returns at least one byte. `offset` is 0 or the end of an earlier piece, and less than the size.
+    pub fn read(&self, offset: usize) -> BoxFuture<'_, io::Result<Bytes>> {
         Box::pin(async move {
             match self.store.read_file(&self.id, offset as u64).await {
                 Ok(data) if data.is_empty() => Err(io::Error::other("its job was deleted")),

@@ -27,6 +27,7 @@ mod validate;
 
 pub(crate) use self::batches::Listed;
 pub use self::batches::{Batch, BatchRequest, Ending};
+pub use self::body::StoredBody;
 pub(crate) use self::exceptions::ERROR_BYTES;
 pub use self::files::{File, Page};
 pub use self::input::Problem;

@@ -29,6 +29,8 @@ pub use extent::{Extent, Slice};
 /// Maximum number of segments, which limits the mappings of a worker. Each segment is twice as large as the last one,
 /// so an arena normally has far fewer.
 pub(crate) const MAX_SEGMENTS: usize = 256;
+// A worker reads the messages for all segments, and two others, only after its start.
+const _: () = assert!(MAX_SEGMENTS + 2 <= crate::system::socket::BUFFERED_MESSAGES);
 /// Time without further attempts after a segment could not be created. Each attempt may use up the memory of the
 /// machine before it fails.
 const GROWTH_PAUSE: Duration = Duration::from_secs(1);

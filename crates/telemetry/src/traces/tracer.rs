@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hyper::HeaderMap;
-use mosec_wire::control::host_name;
 use opentelemetry::KeyValue;
 use opentelemetry::trace::{SpanContext, SpanId, SpanKind, TraceContextExt as _, TraceFlags, TraceId};
 use opentelemetry_sdk::Resource;
@@ -99,7 +98,7 @@ fn describe_process() -> Resource {
     let pairs = attributes.split(',').filter_map(|pair| pair.split_once('='));
     Resource::builder_empty()
         .with_service_name("mosec")
-        .with_attributes(host_name().map(|name| KeyValue::new("host.name", name)))
+        .with_attributes(mosec_wire::system::host::short_name().map(|name| KeyValue::new("host.name", name)))
         .with_attributes(pairs.map(|(name, value)| KeyValue::new(decode(name), decode(value))))
         .with_attributes(variable("OTEL_SERVICE_NAME").map(|name| KeyValue::new("service.name", name)))
         .build()

@@ -10,6 +10,7 @@ mod unreserved_gpus;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +22,10 @@ use crate::id::{Incarnation, NodeId, ReplicaId, Revision, StageIndex};
 use crate::key::KeySet;
 use crate::resources::Capacity;
 use crate::spec::{PipelineSpec, StageSpec};
+
+/// Longest pause of a peer or of the network that a link survives (ADR 56). This is half of the time after which the
+/// replicas of a silent node move.
+pub const MAX_PAUSE: Duration = Duration::from_secs(15);
 
 /// A consistent snapshot of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

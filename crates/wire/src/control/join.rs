@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use mosec_types::NodeId;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Request, Status};
 
@@ -251,13 +250,6 @@ fn is_transient(code: Code) -> bool {
             | Code::Cancelled
             | Code::ResourceExhausted
     )
-}
-
-/// Returns the first label of this host's name, or `None` if it is not a valid name in the cluster.
-pub fn host_name() -> Option<String> {
-    let full = mosec_shm_ring::system::host::name()?;
-    let label = full.trim().split('.').next()?.to_lowercase();
-    NodeId::new(label).ok().map(|name| name.to_string())
 }
 
 #[cfg(test)]

@@ -27,9 +27,7 @@ pub use client::{ClientConfig, ControlClient, ControlError, is_revoked, with_cau
 pub use convert::{ConvertError, has_lost_args, lost_setting};
 pub use endpoint::{EndpointError, host_of, parse_address, port_of, reachable_address};
 pub use heartbeat::{HeartbeatError, Heartbeats, PeerExchange, Preparations, Registration};
-pub use join::{
-    JOIN_ATTEMPT_TIMEOUT, JoinError, JoinTarget, host_name, load_or_join, load_or_join_with_progress,
-};
+pub use join::{JOIN_ATTEMPT_TIMEOUT, JoinError, JoinTarget, load_or_join, load_or_join_with_progress};
 pub use renew::renew_periodically;
 pub use topology_cache::{TopologyCache, TopologyCacheError};
 

@@ -6,13 +6,12 @@
 pub mod frame;
 pub mod transport;
 
-use std::future::Future;
 use std::num::NonZeroU32;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use mosec_shm_ring::Slice;
 use mosec_types::spec::RouteIndex;
 use mosec_types::{ErrorCode, RequestId, Span, StageIndex, StageKey};
@@ -239,8 +238,6 @@ impl LinkError {
         }
     }
 }
-
-pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Transport statistics of one link, as measured by the upstream.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -2,14 +2,14 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use mosec_types::Trust;
+use mosec_types::topology::MAX_PAUSE;
 use mosec_wire::LinkError;
-use mosec_wire::link::transport::{
-    ALPN, CloseCode, Connection, MAX_PAUSE, QuicConnector, QuicListener, Settings,
-};
+use mosec_wire::link::transport::{ALPN, CloseCode, Connection, QuicConnector, QuicListener, Settings};
 use mosec_wire::tls::{ClusterCa, Identity, Role, client_config, server_config};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional, split};
 use tokio::net::TcpStream;

@@ -14,7 +14,7 @@ use crate::http::errors::{ErrorFormat, OversizeResult};
 use crate::http::reply::{Failure, Reply};
 use crate::http::response::HttpResponse;
 use crate::http::response_body::ResponseBody;
-use crate::jobs::{failure, large, message};
+use crate::jobs::{failure, large, message, payload};
 use crate::routing::route::Route;
 use crate::shared::Shared;
 
@@ -31,7 +31,7 @@ pub(super) async fn collect(
     format: ErrorFormat,
 ) -> Result<Reply, HttpResponse> {
     let response = &mut reply.response;
-    let came_as_file = matches!(store.open(&claim.request).1, Payload::File(_));
+    let came_as_file = matches!(payload::open(store, &claim.request).1, Payload::File(_));
     let has_files = (came_as_file || route.pipeline.has_large_payloads()) && claim.batch.is_none();
     let limit = if has_files {
         MAX_BYTES

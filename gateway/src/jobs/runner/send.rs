@@ -12,9 +12,10 @@ use super::collect::{collect, interrupted};
 use crate::http::errors::ErrorFormat;
 use crate::http::reply::Reply;
 use crate::http::request_body::RequestBody;
-use crate::jobs::{bulk, failure, message};
+use crate::jobs::{bulk, failure, message, payload};
 use crate::request::inbound::{Inbound, Origin};
-use crate::request::{self, job::JobContext};
+use crate::request::job::JobContext;
+use crate::request::{self};
 use crate::routing::route::Route;
 use crate::shared::Shared;
 
@@ -55,7 +56,7 @@ pub(super) async fn send(
     entry.update(|line| {
         line.sent_status = Some(reply.response.status().as_u16());
         line.response_bytes = match reply.response.extensions().get() {
-            Some(saved) => store.open(saved).1.len(),
+            Some(saved) => payload::open(store, saved).1.len(),
             None => reply.response.body().full_bytes().map_or(0, Bytes::len),
         } as u64;
     });
@@ -91,7 +92,7 @@ async fn run(
 }
 
 fn restore(store: &Store, stored: &Message, context: Arc<JobContext>) -> Option<Inbound> {
-    let (lines, body) = store.open(stored);
+    let (lines, body) = payload::open(store, stored);
     let (peer, target) = message::decode_target(lines)?;
     let body = RequestBody::from(body);
     let (mut head, body) = HttpRequest::post(target).body(body).ok()?.into_parts();

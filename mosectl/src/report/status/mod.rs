@@ -16,10 +16,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mosec_types::resources::{UnusableGpu, WHOLE_CPU};
-use mosec_types::topology::{Activity, Deployment, Node, NodeHealth, Phase, Placement, unreserved_gpu_users};
+use mosec_types::topology::{
+    Activity, Deployment, MAX_PAUSE, Node, NodeHealth, Phase, Placement, unreserved_gpu_users,
+};
 use mosec_types::{PipelineName, RolloutSpec, StageIndex, StageSpec, WorkerState, WorkerStatus};
 use mosec_wire::control::{ConvertError, proto};
-use mosec_wire::link::transport::MAX_PAUSE;
 use serde::Serialize;
 
 use self::jobs::BacklogReport;

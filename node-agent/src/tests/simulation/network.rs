@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use mosec_dispatch::Connect;
 use mosec_types::topology::Node;
 use mosec_wire::LinkError;
-use mosec_wire::link::BoxFuture;
 use mosec_wire::link::frame::Frame;
 use mosec_wire::link::transport::{Connection, FrameReceiver, FrameSender, in_memory};
 use tokio::sync::mpsc;

@@ -14,6 +14,8 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 
+use mosec_types::NodeId;
+
 #[cfg(target_os = "macos")]
 pub use self::macos::*;
 pub use self::values::{Access, OwnUsage, Process, TICKS_PER_SECOND, Usage, bytes_after};
@@ -28,6 +30,13 @@ pub fn name() -> Option<String> {
     let result = unsafe { libc::gethostname(bytes.as_mut_ptr().cast(), bytes.len()) };
     let name = std::ffi::CStr::from_bytes_until_nul(&bytes).ok()?;
     (result == 0).then(|| name.to_string_lossy().into_owned())
+}
+
+/// Returns the first label of this host's name, or `None` if it is not a valid name in the cluster.
+pub fn short_name() -> Option<String> {
+    let full = name()?;
+    let label = full.trim().split('.').next()?.to_lowercase();
+    NodeId::new(label).ok().map(|name| name.to_string())
 }
 
 /// Returns the memory of this machine, or zero if it is unknown.

@@ -26,7 +26,9 @@ pub(crate) const MAX_MESSAGE_BYTES: usize = 64 * 1024;
 pub(crate) const MAX_FDS: usize = 6;
 /// macOS leaks the file descriptors for which a receiver has no room, and permits this many in one call.
 const ROOM_FOR_FDS: usize = if cfg!(target_os = "macos") { 512 } else { MAX_FDS };
-/// Holds the messages for all segments of an arena, which a worker reads only after its start. macOS's default is 8 KiB.
+/// The number of short messages that can wait for a receiver.
+pub(crate) const BUFFERED_MESSAGES: usize = 258;
+/// Holds [`BUFFERED_MESSAGES`]. macOS's default is 8 KiB.
 const BUFFER_BYTES: usize = 256 * 1024;
 const LENGTH_BYTES: usize = size_of::<u32>();
 /// rustix lacks this flag on macOS.

@@ -82,10 +82,7 @@ fn long_messages_of_several_threads_do_not_mix() {
 #[test]
 fn a_full_buffer_takes_no_part_of_a_short_message() {
     let file = create_file(7).unwrap();
-    for (buffer_bytes, least) in [
-        (SMALL_BUFFER_BYTES, 1),
-        (BUFFER_BYTES, crate::arena::MAX_SEGMENTS + 2),
-    ] {
+    for (buffer_bytes, least) in [(SMALL_BUFFER_BYTES, 1), (BUFFER_BYTES, BUFFERED_MESSAGES)] {
         let (agent, worker) = pair(buffer_bytes);
         let send = || agent.send(&[1; 100], &[file.as_fd()]);
         let count = (0..least + 200).take_while(|_| send().is_ok()).count();

@@ -8,6 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use futures_util::future::BoxFuture;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, ServerConfig, TokioRuntime, UdpPoller};
 
@@ -16,7 +17,6 @@ use super::close_code::{CloseCode, close};
 use super::packet_stream::{Inbox, Outbox, transfer};
 use super::tcp::LinkTcp;
 use super::tls_stream::Stream;
-use crate::link::BoxFuture;
 
 /// Name of the protocol for TLS. Agents up to release 0.3.0 reject it.
 pub(super) const ALPN: &[u8] = b"mosec-packets/1";

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use mosec_shm_ring::system;
 use mosec_types::Incarnation;
+use mosec_types::topology::MAX_PAUSE;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 use quinn_proto::HashedConnectionIdGenerator;
@@ -41,9 +42,6 @@ const SEND_WINDOW_BYTES: u64 = 64 << 20;
 const MAX_LARGE_FRAMES: u32 = 16;
 /// Maximum number of tunnels on one connection. Further ones wait at the agent.
 const MAX_TUNNELS: u32 = mosec_types::spec::MAX_CONCURRENCY;
-/// Longest pause of a peer or of the network that a link survives (ADR 56). This is half of the time after which the
-/// replicas of a silent node move.
-pub const MAX_PAUSE: Duration = Duration::from_secs(15);
 /// Time without any packet after which a connection has failed. The upstream usually ends the link before that.
 pub(super) const IDLE_TIMEOUT: Duration = MAX_PAUSE.saturating_add(Duration::from_secs(1));
 /// A quarter of the idle timeout of release 0.2, because the lower timeout of the two ends applies.

@@ -3,12 +3,12 @@
 //! Most frames travel in order on one common stream. A frame with a large body has a stream of its own or uses the TCP
 //! connection, so that other frames do not wait behind it. It may therefore overtake other frames, or be overtaken.
 
-use std::fmt;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
@@ -28,7 +28,7 @@ use super::reader::{FrameReader, ReadError};
 use super::tcp::{LinkTcp, TcpConnection, TcpReceiver};
 use super::tunnel::{self, TunnelListener};
 use crate::link::frame::{Frame, FrameBuffer, FrameError, MAX_ITEMS};
-use crate::link::{BoxFuture, LinkError, LinkStats};
+use crate::link::{LinkError, LinkStats};
 use crate::tls::PeerIdentity;
 
 /// Maximum memory that the buffer for the common stream keeps while it is empty.

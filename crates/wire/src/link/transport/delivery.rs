@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 
-use crate::link::BoxFuture;
 use crate::link::frame::{Frame, FrameBuffer};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);

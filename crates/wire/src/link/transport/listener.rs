@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt};
 use quinn::Endpoint;
@@ -27,7 +28,6 @@ use super::tcp::{LinkTcp, LinksWithoutTcp, accept_tls};
 use super::tls_stream::Stream;
 use super::trust::{LinkTrust, until_distrusted};
 use super::{Connection, LinkSocket, SetupError, packets, peer_exit};
-use crate::link::BoxFuture;
 use crate::link::frame::{Frame, FrameError};
 use crate::tls;
 

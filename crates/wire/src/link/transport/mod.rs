@@ -32,7 +32,7 @@ mod trust;
 mod tunnel;
 
 pub use close_code::CloseCode;
-pub use config::{ALPN, ListenerConfig, MAX_INLINE_BYTES, MAX_PAUSE, ResetSecret, Settings};
+pub use config::{ALPN, ListenerConfig, MAX_INLINE_BYTES, ResetSecret, Settings};
 pub use connection::{Connection, FrameReceiver, FrameSender, OnWritten, in_memory};
 pub use connector::QuicConnector;
 pub use delivery::DeliveryCheck;

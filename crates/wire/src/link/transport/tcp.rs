@@ -12,12 +12,14 @@ use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::net::{Shutdown, SocketAddr};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use mosec_shm_ring::system::network;
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
@@ -34,8 +36,8 @@ use super::detour::Detours;
 use super::large_frame::{Arenas, Source, TimedFrame, read_frame};
 use super::reader::ReadError;
 use super::tls_stream::{REASON_TIMEOUT, Stream, describe_failure};
+use crate::link::LinkError;
 use crate::link::frame::{Frame, FrameBuffer};
-use crate::link::{BoxFuture, LinkError};
 use crate::tls::{PeerIdentity, Role};
 
 /// Frames with a larger body are huge, and always use the TCP connection.

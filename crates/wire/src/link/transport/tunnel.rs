@@ -6,10 +6,9 @@
 use std::io;
 use std::time::Duration;
 
+use mosec_types::topology::MAX_PAUSE;
 use tokio::io::{AsyncRead, AsyncWrite, BufReader, Join, copy_buf, join, split};
 use tokio::time::{sleep, timeout};
-
-use super::config::MAX_PAUSE;
 
 /// Size of the number and the position at the start of a tunnel.
 const HEADER_BYTES: usize = 12;
