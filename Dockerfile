@@ -26,15 +26,18 @@ COPY configs/docker/dependencies.sh configs/docker/
 COPY Cargo.toml Cargo.lock ./
 COPY .cargo/config.toml .cargo/
 COPY bench/axum/Cargo.toml bench/axum/
+COPY crates/api/Cargo.toml crates/api/
 COPY crates/bundle/Cargo.toml crates/bundle/
 COPY crates/commit/Cargo.toml crates/commit/
 COPY crates/dispatch/Cargo.toml crates/dispatch/
 COPY crates/files/Cargo.toml crates/files/
 COPY crates/jobs/Cargo.toml crates/jobs/
+COPY crates/link/Cargo.toml crates/link/
+COPY crates/os/Cargo.toml crates/os/
 COPY crates/shm-ring/Cargo.toml crates/shm-ring/
 COPY crates/telemetry/Cargo.toml crates/telemetry/
+COPY crates/tls/Cargo.toml crates/tls/
 COPY crates/types/Cargo.toml crates/types/
-COPY crates/wire/Cargo.toml crates/wire/
 COPY control-plane/Cargo.toml control-plane/
 COPY gateway/Cargo.toml gateway/
 COPY mosectl/Cargo.toml mosectl/

@@ -55,10 +55,11 @@ STEPS = [
         Step(name, f"{MAKE} {name}", ("build",), 50)
         for name in ("check-rust", "old-wheels", "test-loom", "check-python", "check-web")
     ),
-    # That crate has all code that differs on macOS. No other step uses this build or its tools, which take gigabytes.
+    # These crates have all system calls. No other step uses this build or its tools, which take gigabytes.
     Step(
         "check-macos",
-        "trap 'rm -rf target/macos target/macos-env target/release-venv' EXIT; make check-macos PACKAGE=mosec-shm-ring",
+        "trap 'rm -rf target/macos target/macos-env target/release-venv' EXIT; "
+        "make check-macos PACKAGE='mosec-os mosec-shm-ring'",
         ("build", "install-clients", "install-kubernetes"),
         share=50,
     ),

@@ -33,7 +33,7 @@ check-rust: ## run rustfmt and Clippy
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 
 check-macos: target/macos-env/.installed target/release-venv/.installed ## compile for macOS, and link with FULL=1 (needs micromamba, so `make check` omits it)
-	MOSEC_TEST_PACKAGE=$(PACKAGE) target/release-venv/bin/$(PYTEST) tests/macos
+	MOSEC_TEST_PACKAGE="$(PACKAGE)" target/release-venv/bin/$(PYTEST) tests/macos
 
 check-rustdoc: ## check the documentation of the crates
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" \

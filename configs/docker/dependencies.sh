@@ -17,5 +17,6 @@ mkdir -p tests/harness tests/cluster tests/architecture
 : >tests/architecture/main.rs
 cargo build --release --locked -p mosectl -p mosec-gateway -p mosec-node-agent -p mosec-control-plane
 # Delete the stubs' build output. Otherwise Cargo considers it newer than the code that is copied over the stubs.
-cargo clean --release -p mosec-types -p mosec-files -p mosec-commit -p mosec-bundle -p mosec-wire -p mosec-dispatch -p mosec-shm-ring -p mosec-telemetry \
-  -p mosec-jobs -p mosec-gateway -p mosec-node-agent -p mosec-control-plane -p mosectl
+for manifest in */Cargo.toml crates/*/Cargo.toml; do
+  cargo clean --release -p "$(sed -n 's/^name = "\(.*\)"/\1/p' "$manifest" | head -n 1)"
+done

@@ -8,12 +8,12 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use clap::Parser;
+use mosec_api::{JoinTarget, load_or_join, parse_address};
+use mosec_os::port::Port;
 use mosec_telemetry::{Admin, MetricsRegistry, Program, stop_on_signal};
+use mosec_tls::{Identity, PeerIdentity, Role};
 use mosec_types::NodeId;
 use mosec_types::units::{parse_duration, parse_mebibytes, parse_millis, parse_seconds};
-use mosec_wire::control::{JoinTarget, load_or_join, parse_address};
-use mosec_wire::port::Port;
-use mosec_wire::tls::{Identity, PeerIdentity, Role};
 use tokio_util::sync::CancellationToken;
 
 use crate::access::cert_issuer::CertificateIssuer;
@@ -399,7 +399,7 @@ mod tests {
             format!("{error:#}").contains("cannot load the certificate authority"),
             "{error:#}"
         );
-        mosec_wire::tls::ClusterCa::create().unwrap().save(&ca).unwrap();
+        mosec_tls::ClusterCa::create().unwrap().save(&ca).unwrap();
         let first = parse(&line).unwrap().config().await.unwrap();
         let identity = first.security.identity().unwrap().clone();
         assert_eq!(identity.peer().to_string(), "control-plane/control-1");

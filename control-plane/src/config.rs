@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mosec_wire::tls::{Identity, Role};
+use mosec_tls::{Identity, Role};
 
 use crate::access::cert_issuer::CertificateIssuer;
 use crate::bundles::BundleLimits;

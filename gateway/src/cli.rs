@@ -6,11 +6,11 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
 use clap::Parser;
+use mosec_api::{JoinTarget, load_or_join, parse_address};
 use mosec_telemetry::traces::TraceOptions;
 use mosec_telemetry::{Program, ServiceMetricsConfig, create_runtime, stop_on_signal};
+use mosec_tls::Role;
 use mosec_types::units::{parse_mebibytes, parse_number};
-use mosec_wire::control::{JoinTarget, load_or_join, parse_address};
-use mosec_wire::tls::Role;
 
 use crate::cluster::Service;
 use crate::config::Config;
@@ -120,7 +120,7 @@ fn run(args: Args) -> anyhow::Result<()> {
     };
     // Bind the ports first, so that a failure does not use up the join token, which may only work once.
     let ports = runtime.block_on(Ports::bind(&config))?;
-    let host = mosec_wire::system::host::short_name();
+    let host = mosec_os::host::short_name();
     let target = JoinTarget {
         dir: &args.identity,
         control_plane: &args.control_plane,

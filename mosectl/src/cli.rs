@@ -147,7 +147,7 @@ fn run(command: Command) -> Result {
         mosec_telemetry::keep_files_private();
     }
     // The default of macOS is too low even for the connections of a client.
-    if mosec_wire::system::is_portable() {
+    if mosec_os::is_portable() {
         mosec_telemetry::raise_open_file_limit();
     }
     match command {

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use mosec_wire::control::ControlError;
+use mosec_api::ControlError;
 use tonic::Code;
 
 use crate::terminal;

@@ -14,17 +14,17 @@ use std::time::Duration;
 use allocation_counter::measure;
 use mosec_dispatch::{DispatchMetrics, Links, Registry};
 use mosec_gateway::Gateway;
+use mosec_link::transport::{ListenerConfig, QuicConnector, QuicListener, Settings};
 use mosec_node_agent::{Agent, Upstream, serve_link};
 use mosec_shm_ring::{Next, Payload, Response, WorkerChannel};
 use mosec_telemetry::{MetricsRegistry, create_runtime};
+use mosec_tls::{ClusterCa, Role};
 use mosec_types::spec::PythonSource;
 use mosec_types::topology::{Deployment, Node, NodeHealth, Phase, Placement};
 use mosec_types::{
     Incarnation, NodeId, PipelineName, PipelineSpec, ReplicaId, Revision, StageIndex, StageSpec, Topology,
     WorkerState,
 };
-use mosec_wire::link::transport::{ListenerConfig, QuicConnector, QuicListener, Settings};
-use mosec_wire::tls::{ClusterCa, Role};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Parser;
+use mosec_api::{JoinTarget, load_or_join, parse_address};
 use mosec_shm_ring::ShmBackend;
 use mosec_telemetry::traces::TraceOptions;
 use mosec_telemetry::{Program, create_runtime, stop_on_signal};
+use mosec_tls::Role;
 use mosec_types::units::{parse_duration, parse_mebibytes, parse_number};
 use mosec_types::{Gpu, NodeId};
-use mosec_wire::control::{JoinTarget, load_or_join, parse_address};
-use mosec_wire::tls::Role;
 
 use crate::cluster::service;
 use crate::config::Config;
@@ -198,7 +198,7 @@ fn run(args: Args) -> anyhow::Result<()> {
     let host_resources = HostResources::acquire(args.listen, args.advertise, args.admin, args.data_dir);
     let host_resources = runtime.block_on(host_resources)?;
     let isolation = isolation.map(Isolation::open).transpose()?.flatten();
-    let host = mosec_wire::system::host::short_name();
+    let host = mosec_os::host::short_name();
     let target = JoinTarget {
         dir: &args.identity,
         control_plane: &args.control_plane,

@@ -42,7 +42,7 @@ mod _native {
     #[pymodule_init]
     fn init(module: &super::Bound<'_, super::PyModule>) -> super::PyResult<()> {
         use super::PyModuleMethods as _;
-        module.add("IS_PORTABLE", mosec_shm_ring::system::is_portable())?;
+        module.add("IS_PORTABLE", mosec_os::is_portable())?;
         module.add("__version__", env!("CARGO_PKG_VERSION"))
     }
 }

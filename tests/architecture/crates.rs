@@ -1,125 +1,113 @@
 //! Checks the dependencies between crates.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use crate::workspace::{cargo_metadata, rows, text};
+use crate::workspace::{cargo, cargo_metadata, rows, text};
 
-/// Allowed dependencies of each crate on other crates of this workspace, including indirect ones.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 16] = [
-    ("mosec-types", &[]),
-    ("mosec-files", &[]),
-    ("mosec-commit", &[]),
-    ("mosec-bundle", &["mosec-types", "mosec-files"]),
-    ("mosec-shm-ring", &["mosec-types"]),
-    ("mosec-wire", &["mosec-types", "mosec-files", "mosec-shm-ring"]),
-    ("mosec-jobs", &["mosec-types", "mosec-files", "mosec-wire"]),
-    ("mosec-telemetry", &["mosec-types", "mosec-wire"]),
+/// The crates of this workspace from the bottom up, with those that each may use. The names lack the prefix `mosec-`.
+const LAYERS: &[(&str, &str)] = &[
+    ("types", ""),
+    ("files", ""),
+    ("commit", ""),
+    ("os", "types"),
+    ("shm-ring", "types os"),
+    ("bundle", "types files"),
+    ("tls", "types files"),
+    ("link", "types os shm-ring tls"),
+    ("api", "types files tls"),
+    ("telemetry", "types os tls"),
+    ("jobs", "types files os tls"),
+    ("dispatch", "types link telemetry"),
     (
-        "mosec-dispatch",
-        &["mosec-types", "mosec-wire", "mosec-shm-ring", "mosec-telemetry"],
+        "gateway",
+        "types files commit os tls link api telemetry jobs dispatch",
     ),
     (
-        "mosec-gateway",
-        &[
-            "mosec-types",
-            "mosec-files",
-            "mosec-commit",
-            "mosec-wire",
-            "mosec-dispatch",
-            "mosec-jobs",
-            "mosec-telemetry",
-        ],
+        "node-agent",
+        "types files commit os shm-ring bundle tls link api telemetry dispatch",
     ),
-    (
-        "mosec-node-agent",
-        &[
-            "mosec-types",
-            "mosec-files",
-            "mosec-commit",
-            "mosec-bundle",
-            "mosec-wire",
-            "mosec-shm-ring",
-            "mosec-dispatch",
-            "mosec-telemetry",
-        ],
-    ),
-    (
-        "mosec-control-plane",
-        &[
-            "mosec-types",
-            "mosec-files",
-            "mosec-commit",
-            "mosec-bundle",
-            "mosec-wire",
-            "mosec-telemetry",
-        ],
-    ),
+    ("control-plane", "types files commit os bundle tls api telemetry"),
     (
         "mosectl",
-        &[
-            "mosec-types",
-            "mosec-files",
-            "mosec-commit",
-            "mosec-bundle",
-            "mosec-wire",
-            "mosec-dispatch",
-            "mosec-jobs",
-            "mosec-telemetry",
-            "mosec-gateway",
-            "mosec-node-agent",
-            "mosec-control-plane",
-        ],
+        "types files commit os bundle tls api telemetry jobs gateway node-agent control-plane",
     ),
     (
-        "mosec-python",
-        &[
-            "mosec-types",
-            "mosec-files",
-            "mosec-commit",
-            "mosec-bundle",
-            "mosec-wire",
-            "mosec-shm-ring",
-            "mosec-dispatch",
-            "mosec-telemetry",
-            "mosec-gateway",
-            "mosec-node-agent",
-            "mosec-control-plane",
-            "mosectl",
-        ],
+        "python",
+        "types files commit os shm-ring telemetry dispatch gateway node-agent control-plane mosectl",
     ),
-    ("mosec-tests", &["mosec-wire"]),
-    ("bench-axum", &[]),
+    ("tests", "types os tls api"),
+    ("bench-axum", ""),
 ];
+
+/// Crates, and those that neither they nor their tests may compile, even indirectly. This keeps rebuilds short.
+const INDEPENDENT: &[(&str, &str)] = &[("control-plane", "link"), ("jobs", "link"), ("dispatch", "tonic")];
+
+fn short_name(package: &str) -> &str {
+    package.strip_prefix("mosec-").unwrap_or(package)
+}
 
 #[test]
 fn crates_have_only_allowed_dependencies() -> anyhow::Result<()> {
     let metadata = cargo_metadata()?;
-    let mut dependencies_of: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for package in rows(&metadata["packages"]) {
-        let dependencies = rows(&package["dependencies"]).filter(|dependency| dependency["kind"] != "dev");
-        dependencies_of.insert(
-            text(&package["name"]),
-            dependencies.map(|dependency| text(&dependency["name"])).collect(),
-        );
-    }
-    let crates: BTreeSet<_> = dependencies_of.keys().cloned().collect();
-    let expected: BTreeMap<_, _> = ALLOWED_DEPENDENCIES.into_iter().collect();
-    assert!(
-        crates.iter().map(String::as_str).eq(expected.keys().copied()),
-        "every crate must be listed in ALLOWED_DEPENDENCIES: {crates:?}"
+    let listed = BTreeSet::from_iter(LAYERS.iter().map(|(name, _)| *name));
+    assert_eq!(
+        rows(&metadata["packages"]).count(),
+        listed.len(),
+        "LAYERS must list each crate"
     );
-    for (name, dependencies) in &dependencies_of {
-        let allowed: BTreeSet<_> = expected[name.as_str()]
-            .iter()
-            .map(|&name| name.to_owned())
-            .collect();
-        let forbidden: Vec<_> = dependencies
-            .intersection(&crates)
-            .filter(|name| !allowed.contains(*name))
-            .collect();
+    for package in rows(&metadata["packages"]) {
+        let name = text(&package["name"]);
+        let Some((_, allowed)) = LAYERS.iter().find(|(it, _)| *it == short_name(&name)) else {
+            panic!("add {name} to LAYERS");
+        };
+        for dependency in rows(&package["dependencies"]) {
+            if dependency["kind"] == "dev" || dependency["path"].is_null() {
+                continue;
+            }
+            let dependency = text(&dependency["name"]);
+            assert!(
+                allowed.split(' ').any(|it| it == short_name(&dependency)),
+                "{name} depends on {dependency}, which LAYERS does not allow"
+            );
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn independent_crates_do_not_compile_each_other() -> anyhow::Result<()> {
+    for (name, others) in INDEPENDENT {
+        let package = format!("--package=mosec-{name}");
+        let tree = cargo(&["tree", "--offline", "--prefix=none", &package])?;
+        let compiled = BTreeSet::from_iter(
+            tree.lines()
+                .filter_map(|line| line.split(' ').next())
+                .map(short_name),
+        );
         assert!(
-            forbidden.is_empty(),
-            "{name} depends on {forbidden:?}, which ALLOWED_DEPENDENCIES does not list"
+            compiled.contains(name),
+            "unexpected output of `cargo tree`: {tree}"
+        );
+        for other in others.split(' ') {
+            assert!(
+                !compiled.contains(other),
+                "{name} compiles {other}: `cargo tree {package} --invert` with that package shows why"
+            );
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn the_dockerfile_copies_the_manifest_of_each_crate() -> anyhow::Result<()> {
+    let metadata = cargo_metadata()?;
+    let root = text(&metadata["workspace_root"]);
+    let dockerfile = std::fs::read_to_string(format!("{root}/Dockerfile"))?;
+    for package in rows(&metadata["packages"]) {
+        let line = text(&package["manifest_path"]).replacen(&format!("{root}/"), "COPY ", 1);
+        assert!(
+            dockerfile.contains(&line),
+            "the Dockerfile needs a line with `{line}`"
         );
     }
     Ok(())

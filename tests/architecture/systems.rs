@@ -2,7 +2,7 @@
 
 use crate::workspace::source_files;
 
-const MODULE: &str = "crates/shm-ring/src/system/";
+const MODULE: &str = "crates/os/src/";
 /// The compiler for macOS finds the missing functions, but accepts these.
 const WORDS: [&str; 5] = [
     "target_os",

@@ -10,8 +10,14 @@ pub(crate) fn root() -> PathBuf {
 }
 
 pub(crate) fn cargo_metadata() -> anyhow::Result<Value> {
+    let output = cargo(&["metadata", "--no-deps", "--offline", "--format-version", "1"])?;
+    Ok(serde_json::from_str(&output)?)
+}
+
+/// Runs Cargo in the workspace, and returns its output.
+pub(crate) fn cargo(args: &[&str]) -> anyhow::Result<String> {
     let output = Command::new(env!("CARGO"))
-        .args(["metadata", "--no-deps", "--offline", "--format-version", "1"])
+        .args(args)
         .current_dir(root())
         .output()?;
     anyhow::ensure!(
@@ -19,7 +25,7 @@ pub(crate) fn cargo_metadata() -> anyhow::Result<Value> {
         "{}",
         String::from_utf8_lossy(&output.stderr)
     );
-    Ok(serde_json::from_slice(&output.stdout)?)
+    Ok(String::from_utf8(output.stdout)?)
 }
 
 pub(crate) fn rows(value: &Value) -> impl Iterator<Item = &Value> {

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use mosec_tests::{Cluster, Options, TIMEOUT, assert_contains, eventually, wait_until};
-use mosec_wire::tls::{ClusterCa, Identity};
+use mosec_tls::{ClusterCa, Identity};
 
 use crate::copied_identity::{CopiedIdentity, end_of_link, end_of_stream, log_in, mosectl_as, state_of};
 use crate::fixtures::pair_on_two_nodes;

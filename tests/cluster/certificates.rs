@@ -4,14 +4,14 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use mosec_api::endpoint::joining_channel;
+use mosec_api::proto::StatusRequest;
+use mosec_api::proto::control_plane_client::ControlPlaneClient;
+use mosec_link::transport::{QuicConnector, Settings};
 use mosec_tests::{
     Cluster, Daemon, Options, Port, TIMEOUT, assert_contains, descendants, eventually, open_ports, wait_until,
 };
-use mosec_wire::control::endpoint::joining_channel;
-use mosec_wire::control::proto::StatusRequest;
-use mosec_wire::control::proto::control_plane_client::ControlPlaneClient;
-use mosec_wire::link::transport::{QuicConnector, Settings};
-use mosec_wire::tls::{ClusterCa, Fingerprint, Identity, Role};
+use mosec_tls::{ClusterCa, Fingerprint, Identity, Role};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use mosec_api::proto::{StatusRequest, TopologyUpdate, WatchTopologyRequest};
+use mosec_api::{ClientConfig, ControlClient, FORWARDED_KEY, Service, endpoint};
+use mosec_link::transport::{Connection, QuicConnector, Settings};
 use mosec_tests::{Cluster, TIMEOUT};
-use mosec_wire::control::proto::{StatusRequest, TopologyUpdate, WatchTopologyRequest};
-use mosec_wire::control::{ClientConfig, ControlClient, FORWARDED_KEY, Service, endpoint};
-use mosec_wire::link::transport::{Connection, QuicConnector, Settings};
-use mosec_wire::tls::{Identity, LiveIdentity};
+use mosec_tls::{Identity, LiveIdentity};
 use tokio::time::timeout;
 use tonic::{Request, Status, Streaming};
 

@@ -2,10 +2,10 @@
 
 use std::fs;
 
+use mosec_api::{ClientConfig, ControlClient};
 use mosec_tests::{Cluster, Daemon, Options, TIMEOUT, assert_contains, binary, service_manifest};
+use mosec_tls::Identity;
 use mosec_types::{Incarnation, NodeId};
-use mosec_wire::control::{ClientConfig, ControlClient};
-use mosec_wire::tls::Identity;
 use rustix::process::Signal;
 
 /// Starts a cluster whose only agent, `pod-a`, serves `/gated`. Workers cannot start while the file `gate` exists.

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::Context as _;
+use mosec_api::{TopologyCache, is_revoked};
+use mosec_link::transport::{ListenerConfig, QuicListener};
 use mosec_tests::{Cluster, Options, TIMEOUT, assert_contains, eventually, wait_until};
+use mosec_tls::Identity;
 use mosec_types::Incarnation;
-use mosec_wire::control::{TopologyCache, is_revoked};
-use mosec_wire::link::transport::{ListenerConfig, QuicListener};
-use mosec_wire::tls::Identity;
 use tokio::time::timeout;
 
 use crate::copied_identity::{CopiedIdentity, end_of_link, end_of_stream, log_in, mosectl_as, state_of};

@@ -4,10 +4,10 @@ use std::fmt::Debug;
 
 use anyhow::Context as _;
 use hyper::Method;
+use mosec_api::{ClientConfig, ControlClient, ControlError, SecretValue};
 use mosec_tests::{Cluster, Options, Response, TIMEOUT, assert_contains, eventually, services};
+use mosec_tls::Identity;
 use mosec_types::{PipelineName, PipelineSpec, Revision};
-use mosec_wire::control::{ClientConfig, ControlClient, ControlError, SecretValue};
-use mosec_wire::tls::Identity;
 use tonic::Code;
 
 const SCOPE: &str = "chat,team-a-*";

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
+use mosec_api::{ClientConfig, ControlClient};
 use mosec_tests::{
     Client, Cluster, Load, Options, Port, TIMEOUT, assert_contains, descendants, eventually, open_ports,
     service_manifest, wait_until,
 };
+use mosec_tls::Identity;
 use mosec_types::{Revision, StageIndex, StageKey};
-use mosec_wire::control::{ClientConfig, ControlClient};
-use mosec_wire::tls::Identity;
 use serde_json::Value;
 
 /// No file of the repository may contain the values, because the cluster stores the code of the test services.

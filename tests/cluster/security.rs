@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mosec_link::frame::Frame;
+use mosec_link::transport::{QuicConnector, Settings};
+use mosec_link::{Batch, Item, Payload};
 use mosec_tests::{Cluster, Options, service_manifest};
+use mosec_tls::Identity;
 use mosec_types::{ErrorCode, RequestId, Revision, RouteIndex, StageIndex, StageKey};
-use mosec_wire::link::frame::Frame;
-use mosec_wire::link::transport::{QuicConnector, Settings};
-use mosec_wire::tls::Identity;
-use mosec_wire::{Batch, Item, Payload};
 
 use crate::fixtures::small_pair;
 
@@ -44,7 +44,7 @@ async fn workers_get_only_the_documented_variables_of_their_agent() -> anyhow::R
     ] {
         assert_eq!(variables.get(name).map(String::as_str), Some(value), "{name}");
     }
-    let expected = match mosec_wire::system::is_portable() {
+    let expected = match mosec_os::is_portable() {
         true => &["MOSEC_INTERNAL_MARK", "MOSEC_TEST_PORTABLE"][..],
         false => &[],
     };

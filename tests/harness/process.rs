@@ -9,7 +9,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use mosec_wire::system::host;
+use mosec_os::host;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::{TIMEOUT, eventually};

@@ -62,9 +62,9 @@ def symbols(extension: Path, *options: str) -> set[str]:
 
 
 def test_the_workspace_and_its_tests_compile_without_warnings() -> None:
-    package = os.environ.get("MOSEC_TEST_PACKAGE")
-    scope = f"--package={package}" if package else "--workspace"
-    output = run("cargo", "check", scope, "--all-targets", "--locked", "--keep-going", "--quiet")
+    packages = os.environ.get("MOSEC_TEST_PACKAGE", "").split()
+    scope = [f"--package={package}" for package in packages] or ["--workspace"]
+    output = run("cargo", "check", *scope, "--all-targets", "--locked", "--keep-going", "--quiet")
     assert "warning" not in output, output
 
 

@@ -25,7 +25,7 @@ from release import DATA, Release, releases
 from release_cluster import ReleaseCluster
 
 STORED_FIELDS = "control-plane/src/state/stored_fields.txt"
-FRAMES_EXAMPLE = "crates/wire/examples/frames.rs"
+FRAMES_EXAMPLE = "crates/link/examples/frames.rs"
 # Each string in these directories that looks like a path is tried as a route.
 ROUTE_SOURCES = ["gateway/src", "crates/telemetry/src"]
 
@@ -37,7 +37,8 @@ def record_names(commit: str, programs: Path) -> dict[str, Any]:
         names["commands"] = {command: command_names.flags(page) for command, page in pages.items()}
         names["manifest"] = command_names.manifest_keys(cluster)
         names |= json.loads(cluster.run("python", Path(__file__).with_name("python_names.py")).stdout)
-        files = git("ls-tree", "--name-only", commit, f"{grpc_names.PROTO_DIRECTORY}/").splitlines()
+        directory = builder.find_path(commit, grpc_names.PROTO_DIRECTORY)
+        files = git("ls-tree", "--name-only", commit, f"{directory}/").splitlines()
         names["grpc"] = grpc_names.parse(git("show", f"{commit}:{file}") for file in files if file.endswith(".proto"))
 
         live_names.prepare(cluster)
@@ -54,12 +55,11 @@ def record_names(commit: str, programs: Path) -> dict[str, Any]:
 def record(commit: str, name: str, release: Release) -> None:
     """Writes the record of a commit into a directory, which may contain an earlier record of it."""
     programs = builder.install(name)
-    frames = release.directory / "frames.txt"
-    # The example may not compile with a release that is older than the example. Its frames are then kept.
-    if git("ls-tree", commit, FRAMES_EXAMPLE) or not frames.exists():
-        frames.write_text(builder.encode_frames(commit))
-    if git("ls-tree", commit, STORED_FIELDS):
-        (release.directory / "stored_fields.txt").write_text(git("show", f"{commit}:{STORED_FIELDS}") + "\n")
+    # A release that is older than the example keeps its recorded frames.
+    if builder.find_path(commit, FRAMES_EXAMPLE):
+        (release.directory / "frames.txt").write_text(builder.encode_frames(commit))
+    if stored_fields := builder.find_path(commit, STORED_FIELDS):
+        (release.directory / "stored_fields.txt").write_text(git("show", f"{commit}:{stored_fields}") + "\n")
     if git("ls-tree", commit, *job_schema.SOURCES):
         schema = git("show", *(f"{commit}:{source}" for source in job_schema.SOURCES))
         (release.directory / job_schema.RECORD).write_text(schema + "\n")

@@ -16,6 +16,11 @@ CACHE = ROOT / "target/releases"
 # All releases share these two directories, so that their dependencies are compiled once.
 SOURCE = CACHE / "source"
 TARGET = CACHE / "build"
+# The places up to release 0.4.0.
+FORMER_PATHS = {
+    "crates/api/proto": "crates/wire/proto",
+    "crates/link/examples/frames.rs": "crates/wire/examples/frames.rs",
+}
 
 
 class HistoryError(Exception):
@@ -55,15 +60,16 @@ def install(commit: str) -> Path:
     return directory / "bin"
 
 
+def find_path(commit: str, path: str) -> str | None:
+    """Returns where a commit has a file or directory of this checkout, or `None` if it does not have it."""
+    return next((each for each in (path, FORMER_PATHS.get(path)) if each and git("ls-tree", commit, each)), None)
+
+
 def encode_frames(commit: str) -> str:
     """Returns one frame of each kind from the encoder of a release."""
-    example = "crates/wire/examples/frames.rs"
     with source_lock():
         _export(commit)
-        if not (SOURCE / example).exists():
-            (SOURCE / example).parent.mkdir(exist_ok=True)
-            shutil.copyfile(ROOT / example, SOURCE / example)
-        return _build("cargo", "run", "--locked", "--package=mosec-wire", "--example=frames")
+        return _build("cargo", "run", "--locked", "--example=frames")
 
 
 @contextlib.contextmanager

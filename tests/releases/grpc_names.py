@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-PROTO_DIRECTORY = "crates/wire/proto"
+PROTO_DIRECTORY = "crates/api/proto"
 _METHOD = re.compile(r"rpc (\w+)\s*\((stream )?([\w.]+)\)\s*returns\s*\((stream )?([\w.]+)\)")
 _FIELD = re.compile(r"(?:optional )?(repeated |)(map<[^>]+>|[\w.]+) (\w+)\s*=\s*(\d+)")
 

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use mosec_wire::tls::{Authorities, ClusterCa, Fingerprint, Identity, PeerIdentity, TlsError, Validity};
+use mosec_tls::{Authorities, ClusterCa, Fingerprint, Identity, PeerIdentity, TlsError, Validity};
 use parking_lot::Mutex;
 
 /// Default lifetime of automatically renewed certificates. Certificates are renewed when a third of their

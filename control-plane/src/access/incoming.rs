@@ -7,8 +7,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::{Stream, stream};
-use mosec_wire::control::ALPN;
-use mosec_wire::tls::{
+use mosec_api::ALPN;
+use mosec_tls::{
     Certificate, LimitedStream, LiveIdentity, TlsError, server_config_with_optional_client_auth,
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use futures_util::future::Either;
 use http_body_util::Limited;
-use mosec_wire::control::is_revoked;
+use mosec_api::is_revoked;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tower::{Layer, Service};

@@ -14,8 +14,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use mosec_tls::{Certificate, PeerIdentity, Role};
 use mosec_types::{NodeId, Scope};
-use mosec_wire::tls::{Certificate, PeerIdentity, Role};
 use tonic::{Request, Status};
 
 /// The identity of a connection's peer. The server adds it to each request.
@@ -50,12 +50,12 @@ impl Caller {
     #[cfg(test)]
     pub(crate) fn for_test(role: Role, scope: Option<&str>) -> Self {
         let (name, not_before) = (crate::fixtures::node_id("x"), SystemTime::UNIX_EPOCH);
-        let mut claims = mosec_wire::tls::Claims::new(PeerIdentity { role, name }, not_before);
+        let mut claims = mosec_tls::Claims::new(PeerIdentity { role, name }, not_before);
         claims.scope = scope.map(|text| text.parse().unwrap());
         let not_after = not_before + Duration::from_secs(100);
         Self::Peer(Arc::new(Certificate {
             claims,
-            validity: mosec_wire::tls::Validity {
+            validity: mosec_tls::Validity {
                 not_before,
                 not_after,
             },

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use mosec_wire::control::{FORWARDED_KEY, REVOKED_KEY};
-use mosec_wire::tls::{Distrust, LiveIdentity, Role};
+use mosec_api::{FORWARDED_KEY, REVOKED_KEY};
+use mosec_tls::{Distrust, LiveIdentity, Role};
 use tokio::sync::watch;
 use tonic::Status;
 use tonic::codegen::http::HeaderMap;

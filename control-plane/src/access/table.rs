@@ -2,7 +2,8 @@
 
 use std::time::SystemTime;
 
-use mosec_wire::tls::Role::{self, Admin, Agent, ControlPlane, Deployer, Gateway, Viewer};
+use mosec_tls::Role;
+use mosec_tls::Role::{Admin, Agent, ControlPlane, Deployer, Gateway, Viewer};
 use tonic::Status;
 
 use self::AllowedCallers::{Anyone, Only};
@@ -232,7 +233,7 @@ mod tests {
     use std::collections::BTreeSet;
     use std::time::Duration;
 
-    use mosec_wire::control::METHOD_PATHS;
+    use mosec_api::METHOD_PATHS;
     use tonic::Code;
 
     use super::*;

@@ -1,6 +1,6 @@
 //! Checks the addresses that callers send.
 
-use mosec_wire::control::port_of;
+use mosec_api::port_of;
 use tonic::Status;
 
 use super::invalid;

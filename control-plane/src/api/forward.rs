@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_api::proto::LeaderInfo;
+use mosec_api::{Call, FORWARDED_KEY, LEADER_KEY, MAX_MESSAGE_BYTES, Service, proto, with_cause};
 use mosec_types::Scope;
-use mosec_wire::control::proto::{self, LeaderInfo};
-use mosec_wire::control::{Call, FORWARDED_KEY, LEADER_KEY, MAX_MESSAGE_BYTES, Service, with_cause};
 use tonic::{Request, Response, Status};
 
 use super::refusal::rejection_status;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mosec_wire::control::{Call, proto};
-use mosec_wire::tls::Role;
+use mosec_api::{Call, proto};
+use mosec_tls::Role;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;

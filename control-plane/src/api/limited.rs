@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use mosec_api::{Call, proto};
 use mosec_types::{PipelineSpec, Revision, Scope};
-use mosec_wire::control::{Call, proto};
 use tonic::{Request, Status};
 
 use super::Api;

@@ -1,8 +1,8 @@
 //! All calls of the API, and their handlers.
 
-use mosec_wire::control::Call;
-use mosec_wire::control::proto::control_plane_server::ControlPlane;
-use mosec_wire::control::proto::*;
+use mosec_api::Call;
+use mosec_api::proto::control_plane_server::ControlPlane;
+use mosec_api::proto::*;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::forward::set_user;

@@ -1,8 +1,8 @@
 //! Checks the specification in a request.
 
+use mosec_api::{lost_setting, proto};
 use mosec_types::PipelineSpec;
 use mosec_types::spec::MAX_SPEC_BYTES;
-use mosec_wire::control::{lost_setting, proto};
 use tonic::Status;
 
 use crate::api::invalid;

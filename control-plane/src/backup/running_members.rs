@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mosec_wire::control::endpoint;
-use mosec_wire::control::raft::raft_client::RaftClient;
-use mosec_wire::control::raft::{DescribeReply, DescribeRequest};
-use mosec_wire::tls::Identity;
+use mosec_api::endpoint;
+use mosec_api::raft::raft_client::RaftClient;
+use mosec_api::raft::{DescribeReply, DescribeRequest};
+use mosec_tls::Identity;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -114,7 +114,7 @@ async fn describe(address: &str, identity: Option<&Identity>) -> Option<Result<D
 
 #[cfg(test)]
 mod tests {
-    use mosec_wire::control::raft::LogId as ProtoLogId;
+    use mosec_api::raft::LogId as ProtoLogId;
     use openraft::CommittedLeaderId;
 
     use super::*;
@@ -143,7 +143,7 @@ mod tests {
     #[tokio::test]
     async fn members_count_as_stopped_if_nothing_listens() {
         // The port is reserved, but nothing listens on it.
-        let port = mosec_wire::port::Port::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let port = mosec_os::port::Port::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let restored = LogId::new(CommittedLeaderId::new(9, 0), 100);
         let members = BTreeMap::from([(1, port.local_addr().to_string())]);
         ensure_members_stopped(&members, "c", restored, None)

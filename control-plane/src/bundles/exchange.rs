@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use mosec_api::proto::control_plane_client::ControlPlaneClient;
+use mosec_api::{BUNDLE_TIMEOUT, FORWARDED_KEY, bundle_chunks, collect_bundle, proto};
 use mosec_types::BundleId;
-use mosec_wire::control::proto::control_plane_client::ControlPlaneClient;
-use mosec_wire::control::{BUNDLE_TIMEOUT, FORWARDED_KEY, bundle_chunks, collect_bundle, proto};
 use openraft::{BasicNode, Membership};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::transport::Channel;

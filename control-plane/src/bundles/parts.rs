@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use futures_util::future::{join, join_all};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use mosec_api::proto::{HasBundleRequest, HasBundleResponse};
 use mosec_bundle::weights::{FileList, MAX_FILES};
 use mosec_types::BundleId;
-use mosec_wire::control::proto::{HasBundleRequest, HasBundleResponse};
 use tonic::{Code, Status};
 
 use super::Bundles;

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mosec_wire::control::raft as proto;
+use mosec_api::raft as proto;
 use openraft::{BasicNode, CommittedLeaderId, Membership};
 
 use super::{LogId, MemberId, StoredMembership, Vote};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_api::proto::LeaderInfo;
 use mosec_types::topology::NodeHealth;
-use mosec_wire::control::proto::LeaderInfo;
 use openraft::error::{CheckIsLeaderError, ClientWriteError, ForwardToLeader, RaftError};
 use openraft::{BasicNode, ChangeMembers, ServerState};
 use tokio::sync::{Mutex as AsyncMutex, watch};

@@ -5,9 +5,9 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use mosec_wire::control::EndpointError;
-use mosec_wire::control::endpoint::Channels;
-use mosec_wire::tls::LiveIdentity;
+use mosec_api::EndpointError;
+use mosec_api::endpoint::Channels;
+use mosec_tls::LiveIdentity;
 use openraft::{BasicNode, Membership, RaftMetrics};
 use parking_lot::Mutex;
 use tokio::sync::watch::Receiver;

@@ -17,12 +17,12 @@ use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use mosec_api::proto::AuthorityReport;
 use mosec_types::feature::{Feature, Features};
 use mosec_types::load::LoadReport;
 use mosec_types::reach::Transport;
 use mosec_types::traffic::Counts;
 use mosec_types::{HistoryId, Incarnation, NodeId, Revision, StageKey, Unreachable, WorkerStatus};
-use mosec_wire::control::proto::AuthorityReport;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

@@ -12,12 +12,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use mosec_api::proto::control_plane_server::ControlPlaneServer;
+use mosec_api::raft::raft_server::RaftServer;
+use mosec_api::{ClientConfig, ControlClient, EndpointError, MAX_MESSAGE_BYTES};
 use mosec_telemetry::{MetricsRegistry, register_identity, register_process};
+use mosec_tls::LiveIdentity;
 use mosec_types::units::to_millis;
-use mosec_wire::control::proto::control_plane_server::ControlPlaneServer;
-use mosec_wire::control::raft::raft_server::RaftServer;
-use mosec_wire::control::{ClientConfig, ControlClient, EndpointError, MAX_MESSAGE_BYTES};
-use mosec_wire::tls::LiveIdentity;
 use openraft::{BasicNode, SnapshotPolicy};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};

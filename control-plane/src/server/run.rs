@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, TryFutureExt as _};
-use mosec_wire::control::renew_periodically;
-use mosec_wire::tls::TlsError;
+use mosec_api::renew_periodically;
+use mosec_tls::TlsError;
 use openraft::BasicNode;
 use openraft::error::{InitializeError, RaftError};
 use tokio::sync::mpsc;

@@ -1,7 +1,7 @@
 //! Replies to commands. The state stores them, so the meaning of a field must never change.
 
+use mosec_tls::{PeerIdentity, TlsError};
 use mosec_types::{Incarnation, KeyName, NodeId, PipelineName, Revision, Scope, SecretName};
-use mosec_wire::tls::{PeerIdentity, TlsError};
 use serde::{Deserialize, Serialize};
 
 use super::limits::{MAX_NAMES, MAX_SECRETS, MAX_TOKENS};

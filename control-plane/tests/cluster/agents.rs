@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_api::{ControlClient, HeartbeatError, Heartbeats, LogRequest, Registration};
 use mosec_types::topology::NodeHealth::{Down, Suspect, Up};
 use mosec_types::topology::Phase;
 use mosec_types::{
     Incarnation, NodeId, ReplicaId, Revision, StageIndex, StageKey, WorkerState, WorkerStatus,
 };
-use mosec_wire::control::{ControlClient, HeartbeatError, Heartbeats, LogRequest, Registration};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;

@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use mosec_api::{ClientConfig, ControlClient, ControlError};
 use mosec_control_plane::{Config, ControlPlane};
 use mosec_telemetry::MetricsRegistry;
 use mosec_types::spec::MAX_CLUSTER_REQUEST_BYTES;
 use mosec_types::topology::Phase;
 use mosec_types::{PipelineName, Topology};
-use mosec_wire::control::{ClientConfig, ControlClient, ControlError};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use mosec_api::ControlError;
 use mosec_control_plane::backup::{self, RestoreOptions};
-use mosec_wire::control::ControlError;
 use tonic::Code;
 
 use crate::harness::{Cluster, Watch, pipeline};
@@ -129,7 +129,7 @@ async fn an_interrupted_backup_ends_with_an_error() {
 async fn only_admins_can_create_backups() {
     let cluster = Cluster::start_secure(1).await;
     cluster.leader().await;
-    let deployer = cluster.issue(mosec_wire::tls::Role::Deployer, "d");
+    let deployer = cluster.issue(mosec_tls::Role::Deployer, "d");
     let error = cluster
         .client_as(&[1], Some(deployer))
         .backup()

@@ -4,10 +4,10 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use mosec_api::{ControlError, bundle_chunks, proto};
 use mosec_control_plane::{BundleLimits, Config};
+use mosec_tls::Role;
 use mosec_types::{BundleId, PipelineName, PipelineSpec};
-use mosec_wire::control::{ControlError, bundle_chunks, proto};
-use mosec_wire::tls::Role;
 use rustix::process::Signal;
 use tonic::Code;
 
@@ -82,7 +82,7 @@ async fn every_member_stores_and_serves_a_bundle() {
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_bundle_calls_are_rejected() {
     let with_limit = |config: &mut Config| config.bundles.max_bytes = 500_000;
-    let ca = mosec_wire::tls::ClusterCa::create().unwrap();
+    let ca = mosec_tls::ClusterCa::create().unwrap();
     let cluster = Cluster::start_with(1, Some(ca), with_limit).await;
     cluster.leader().await;
     let roles = [Role::Deployer, Role::Agent, Role::Gateway];

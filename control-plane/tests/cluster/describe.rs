@@ -1,9 +1,9 @@
 //! Tests of the description that a member sends to other members and to admins.
 
-use mosec_wire::control::endpoint;
-use mosec_wire::control::raft::raft_client::RaftClient;
-use mosec_wire::control::raft::{DescribeReply, DescribeRequest};
-use mosec_wire::tls::{Identity, Role};
+use mosec_api::endpoint;
+use mosec_api::raft::raft_client::RaftClient;
+use mosec_api::raft::{DescribeReply, DescribeRequest};
+use mosec_tls::{Identity, Role};
 use tonic::{Code, Status};
 
 use crate::harness::{Cluster, wait_for};

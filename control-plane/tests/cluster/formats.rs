@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use mosec_api::Registration;
 use mosec_control_plane::Config;
 use mosec_control_plane::state::{Format, Formats};
+use mosec_tls::Role;
 use mosec_types::{Capacity, Incarnation, NodeId};
-use mosec_wire::control::Registration;
-use mosec_wire::tls::Role;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

@@ -3,13 +3,11 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use mosec_control_plane::{CertificateIssuer, DEFAULT_CERT_TTL};
-use mosec_wire::control::{
+use mosec_api::{
     ControlClient, JoinError, JoinTarget, TokenSpec, load_or_join, load_or_join_with_progress, proto,
 };
-use mosec_wire::tls::{
-    ClusterCa, Fingerprint, Identity, JoinToken, LiveIdentity, PendingKey, Role, Validity,
-};
+use mosec_control_plane::{CertificateIssuer, DEFAULT_CERT_TTL};
+use mosec_tls::{ClusterCa, Fingerprint, Identity, JoinToken, LiveIdentity, PendingKey, Role, Validity};
 
 use crate::formats::wait_for_newest_format;
 use crate::harness::{Cluster, register_request, wait_for};
@@ -303,10 +301,8 @@ async fn renewal_keeps_the_name_and_changes_the_key() {
     let issued = cluster.issue(Role::Viewer, "vera");
     let live = LiveIdentity::from(issued.clone());
     for member in [1, 2, 3] {
-        let mut config = mosec_wire::control::ClientConfig::live(
-            vec![cluster.address(member).to_string()],
-            Some(live.clone()),
-        );
+        let mut config =
+            mosec_api::ClientConfig::live(vec![cluster.address(member).to_string()], Some(live.clone()));
         config.call_timeout = crate::harness::TIMEOUT;
         let client = ControlClient::new(config).unwrap();
         let before = live.current();

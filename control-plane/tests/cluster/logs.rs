@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
+use mosec_api::proto::logs_reply::Part;
+use mosec_api::{ControlClient, ControlError, LogRequest, proto};
 use mosec_types::topology::NodeHealth::Up;
-use mosec_wire::control::proto::logs_reply::Part;
-use mosec_wire::control::{ControlClient, ControlError, LogRequest, proto};
 use tokio::time::timeout;
 use tonic::{Code, Streaming};
 

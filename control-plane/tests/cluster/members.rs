@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use mosec_api::{ControlError, proto};
 use mosec_control_plane::CertificateIssuer;
-use mosec_wire::control::{ControlError, proto};
-use mosec_wire::tls::ClusterCa;
+use mosec_tls::ClusterCa;
 use tonic::Code;
 
 use crate::harness::{Cluster, Watch, pipeline, wait_for};

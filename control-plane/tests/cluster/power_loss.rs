@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use mosec_api::ControlClient;
 use mosec_tests::{Process, unused_address};
-use mosec_wire::control::ControlClient;
 
 use crate::harness::{TIMEOUT, connect, pipeline};
 

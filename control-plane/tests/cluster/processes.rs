@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mosec_api::ControlClient;
 use mosec_tests::{Cluster, Options, wait_for};
 use mosec_types::Revision;
-use mosec_wire::control::ControlClient;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 

@@ -1,8 +1,8 @@
 //! Tests of gateway reports, and of unreachable nodes.
 
+use mosec_api::proto;
+use mosec_tls::{Identity, Role};
 use mosec_types::reach::MAX_UNREACHABLE;
-use mosec_wire::control::proto;
-use mosec_wire::tls::{Identity, Role};
 
 use crate::harness::{Cluster, register_request, wait_for};
 

@@ -2,12 +2,12 @@
 
 use std::time::{Duration, SystemTime};
 
+use mosec_api::proto::control_plane_client::ControlPlaneClient;
+use mosec_api::raft::raft_client::RaftClient;
+use mosec_api::raft::{Addressing, RaftRequest};
+use mosec_api::{ControlError, endpoint, proto};
+use mosec_tls::{ClusterCa, Fingerprint, Identity, Role, Validity};
 use mosec_types::PipelineName;
-use mosec_wire::control::proto::control_plane_client::ControlPlaneClient;
-use mosec_wire::control::raft::raft_client::RaftClient;
-use mosec_wire::control::raft::{Addressing, RaftRequest};
-use mosec_wire::control::{ControlError, endpoint, proto};
-use mosec_wire::tls::{ClusterCa, Fingerprint, Identity, Role, Validity};
 use tonic::Code;
 
 use crate::harness::{Cluster, Watch, connect, deploy_request, pipeline, register_request, wait_for};

@@ -3,13 +3,13 @@
 use std::fs;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use mosec_api::ControlClient;
 use mosec_bundle::id_of;
 use mosec_bundle::weights::{FileList, ListedFile, PART_BYTES};
 use mosec_control_plane::{Config, backup};
+use mosec_tls::Claims;
 use mosec_types::spec::ModelFiles;
 use mosec_types::{BundleId, PipelineSpec};
-use mosec_wire::control::ControlClient;
-use mosec_wire::tls::Claims;
 
 use crate::backup::save_backup;
 use crate::bundles::has_bundle;

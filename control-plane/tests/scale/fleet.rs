@@ -5,14 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use mosec_api::proto::control_plane_client::ControlPlaneClient;
+use mosec_api::proto::topology_update::Change as TopologyChange;
+use mosec_api::{ClientConfig, ControlClient, Heartbeats, MAX_MESSAGE_BYTES, Registration, endpoint, proto};
 use mosec_tests::{Cluster, Options, cpu_time, resident_memory};
 use mosec_types::topology::Phase;
 use mosec_types::{Incarnation, NodeId, PipelineSpec, Topology, WorkerStatus};
-use mosec_wire::control::proto::control_plane_client::ControlPlaneClient;
-use mosec_wire::control::proto::topology_update::Change as TopologyChange;
-use mosec_wire::control::{
-    ClientConfig, ControlClient, Heartbeats, MAX_MESSAGE_BYTES, Registration, endpoint, proto,
-};
 use prost::Message as _;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_api::{ControlClient, GatewayReport};
 use mosec_types::load::{LoadReport, PoolLoad, QueueLoad};
 use mosec_types::recent::{Recent, ResponseRates, RevisionRates, StageWork};
 use mosec_types::{Revision, StageIndex, StageKey, Topology, WorkerStatus};
-use mosec_wire::control::{ControlClient, GatewayReport};
 use tokio::sync::watch;
 
 /// Seconds for each request. A replica is enough for 7 requests per second.

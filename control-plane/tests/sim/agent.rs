@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_api::{ControlClient, Heartbeats, Registration};
 use mosec_tests::TIMEOUT;
 use mosec_types::{Incarnation, NodeId, Topology, WorkerStatus};
-use mosec_wire::control::{ControlClient, Heartbeats, Registration};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;

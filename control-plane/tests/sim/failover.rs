@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use mosec_api::proto;
 use mosec_tests::{Cluster, Options};
-use mosec_wire::control::proto;
 
 use crate::report;
 

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_api::proto;
+use mosec_api::proto::Phase;
 use mosec_tests::{Cluster, Options, TIMEOUT};
 use mosec_types::PipelineName;
-use mosec_wire::control::proto::{self, Phase};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use rustix::process::Signal;

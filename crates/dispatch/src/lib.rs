@@ -27,7 +27,7 @@ pub use dispatcher::sessions::SessionTarget;
 pub use link::links::{Connect, Links};
 pub use metrics::DispatchMetrics;
 pub use metrics::stage::BatchMetrics;
-pub use mosec_wire::{AffinityKey, Demand, Offer, Part, Payload, Room, Window};
+pub use mosec_link::{AffinityKey, Demand, Offer, Part, Payload, Room, Window};
 pub use outage::Outages;
 pub use policy::targets::TargetId;
 pub use policy::{affinity, batch, concurrency, credit, cutoff, parts, places, queue, retry, sharing};

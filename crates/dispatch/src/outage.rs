@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use mosec_link::LinkError;
 use mosec_types::reach::Transport;
 use mosec_types::topology::Node;
 use mosec_types::{NodeId, Unreachable};
-use mosec_wire::LinkError;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;

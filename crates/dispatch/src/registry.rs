@@ -5,10 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_link::{Room, Window};
 use mosec_types::load::QueueLoad;
 use mosec_types::recent::StageWork;
 use mosec_types::{ErrorCode, NodeId, StageKey};
-use mosec_wire::{Room, Window};
 use parking_lot::RwLock;
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;

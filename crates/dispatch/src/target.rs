@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_link::{Demand, Part};
 use mosec_types::StageKey;
-use mosec_wire::{Demand, Part};
 
 use crate::request::{FailureCause, Request};
 

@@ -8,12 +8,11 @@ use std::collections::HashSet;
 use std::io;
 use std::time::{Duration, Instant};
 
+use mosec_os::host::Process;
+use mosec_os::{host, is_portable};
 use rustix::process::{
     Pid, Signal, getpgrp, getpid, kill_process, kill_process_group, test_kill_process_group,
 };
-
-use crate::system::host::{self, Process};
-use crate::system::is_portable;
 
 /// Set in each mark. The lowest bits contain the id of the worker, and those between are random.
 const MARK_BIT: u64 = 1 << 62;

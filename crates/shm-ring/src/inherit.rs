@@ -27,7 +27,7 @@ pub fn inherit_nothing(command: &mut Command) {
         }
         Ok(())
     };
-    if crate::system::is_portable() {
+    if mosec_os::is_portable() {
         // SAFETY: as in `inherit`.
         unsafe { command.pre_exec(make_private) };
     }
@@ -42,7 +42,7 @@ mod tests {
     #[test]
     fn a_child_gets_only_the_chosen_descriptor() {
         let (chosen, other) = std::io::pipe().unwrap();
-        if crate::system::is_portable() {
+        if mosec_os::is_portable() {
             fcntl_setfd(&other, FdFlags::empty()).unwrap();
         }
         let paths = [chosen.as_raw_fd(), other.as_raw_fd()].map(|fd| format!("/dev/fd/{fd}"));

@@ -1,5 +1,4 @@
-//! Shared memory between a node agent and its Python workers. Contains the workspace's `unsafe` code, except for the
-//! buffer in `python-worker/src/channel/view.rs`.
+//! Shared memory between a node agent and its Python workers.
 //!
 //! Payloads are in an [`Arena`] that all workers of a node share, and only the agent allocates memory in it. In
 //! addition, each worker has its own channel: two rings of 64-byte descriptors, a doorbell for each direction that
@@ -28,9 +27,13 @@ mod inherit;
 #[cfg(not(loom))]
 mod segment;
 #[cfg(not(loom))]
-pub mod system;
-#[cfg(not(loom))]
 mod worker;
+
+#[cfg(not(loom))]
+pub use mosec_os::{
+    clock::{now_micros, now_nanos},
+    doorbell::WaitResult,
+};
 
 pub use self::descriptor::{
     ITEM_ALONE, ITEM_EGRESS, ITEM_INGRESS, ITEM_KEY_NAME, ITEM_LATE, ITEM_MOVABLE, ITEM_ROUTE_SHIFT,
@@ -48,8 +51,6 @@ pub use self::{
     family::Family,
     inherit::{inherit, inherit_nothing},
     segment::{OutOfBounds, SegmentError, ShmBackend, ShmConfig, remove_stale_segments},
-    system::clock::{now_micros, now_nanos},
-    system::doorbell::WaitResult,
     worker::{
         AttachError, Batch, BatchItem, Next, OnAgentExit, Payload, PendingResponses, Progress, RespondError,
         Response, SkippedItems, View, Watch, WorkerChannel, WorkerError,

@@ -614,7 +614,7 @@ fn workers_receive_long_specifications_and_reject_other_protocol_versions() {
         AgentChannel::create(&arena, Generation(1), &ChannelConfig::default()).expect("a channel");
     let hello = br#"{"type":"hello","version":999,"news":[]}"#;
     let ours = agent.control_fd();
-    if mosec_shm_ring::system::is_portable() {
+    if mosec_os::is_portable() {
         rustix::io::write(ours, &(hello.len() as u32).to_le_bytes()).expect("written");
     } else {
         // Workers of earlier releases accept no other type.

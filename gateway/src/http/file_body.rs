@@ -11,7 +11,7 @@ use hyper::body::Frame;
 use hyper::header::CONTENT_LENGTH;
 use mosec_dispatch::Payload;
 use mosec_dispatch::large::Pieces;
-use mosec_wire::link::PayloadFile;
+use mosec_link::PayloadFile;
 
 use super::response::HttpResponse;
 use super::response_body::{BodyError, ResponseBody};

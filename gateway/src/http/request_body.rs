@@ -13,8 +13,8 @@ use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Frame, Incoming};
 use mosec_dispatch::Payload;
 use mosec_dispatch::large::{self, Spool};
+use mosec_link::PayloadFile;
 use mosec_types::ErrorCode;
-use mosec_wire::link::PayloadFile;
 use tokio::time::Instant;
 
 use crate::access_log;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
+use mosec_api::{ControlClient, proto};
 use mosec_jobs::operate::{Access, Answer, Operation};
-use mosec_wire::control::{ControlClient, proto};
 
 use crate::job_store::JobStore;
 use crate::shared::Shared;

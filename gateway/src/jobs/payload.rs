@@ -7,8 +7,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use mosec_jobs::bulk::StoredBody;
 use mosec_jobs::{Message, Store};
-use mosec_wire::Payload;
-use mosec_wire::link::PayloadFile;
+use mosec_link::{Payload, PayloadFile};
 
 /// Returns the head and the body of a message, which may refer to a file.
 pub(super) fn open<'a>(store: &Store, message: &'a Message) -> (&'a [u8], Payload) {

@@ -10,7 +10,7 @@ use hyper::header::{CONTENT_TYPE, HeaderValue, USER_AGENT};
 use hyper::{HeaderMap, Request, StatusCode};
 use mosec_jobs::{Store, Webhook};
 use mosec_telemetry::{Throttle, now_unix_ms};
-use mosec_wire::http::{Client, SendError, Trust};
+use mosec_tls::http::{Client, SendError, Trust};
 use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;

@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use mosec_api::ControlClient;
 use mosec_types::KeyName;
 use mosec_types::key_use::{KeyShares, KeyUses};
-use mosec_wire::control::ControlClient;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 

@@ -1,9 +1,9 @@
 //! Parses the keys of a server without a control plane. Pure.
 
+use mosec_tls::hash_api_key;
 use mosec_types::key::MAX_KEYS;
 use mosec_types::units::parse_number;
 use mosec_types::{ApiKey, KeyHash, KeyName};
-use mosec_wire::tls::hash_api_key;
 
 /// Minimum length of a key. Attempts are not limited, so a short key could be guessed.
 const MIN_KEY_BYTES: usize = 16;

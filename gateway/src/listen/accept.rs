@@ -110,7 +110,7 @@ pub(super) async fn accept(listener: &TcpListener, config: &Config) -> (TcpStrea
 fn set_socket_options(stream: &TcpStream, config: &Config) -> io::Result<()> {
     // Send responses at once instead of waiting for more data to fill a packet.
     stream.set_nodelay(true)?;
-    mosec_wire::system::network::set_write_timeout(stream, config.write_timeout)
+    mosec_os::network::set_write_timeout(stream, config.write_timeout)
 }
 
 /// Performs the TLS handshake. Returns `None` if it fails or times out, or if the gateway closes its connections.

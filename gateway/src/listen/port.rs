@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 
 use anyhow::Context as _;
-use mosec_wire::port::Port;
+use mosec_os::port::Port;
 use tokio::net::TcpListener;
 
 use super::tls::Tls;

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use mosec_wire::control::reachable_address;
+use mosec_api::reachable_address;
 use tokio::net::UdpSocket;
 
 /// Pause while no member has an address with a route.

@@ -76,7 +76,7 @@ fn describe(route: &Route) -> Option<Value> {
 
 /// Returns the URL for a browser on the same host.
 pub(crate) fn url(address: SocketAddr, has_tls: bool) -> String {
-    let address = mosec_wire::port::local_address(address);
+    let address = mosec_os::port::local_address(address);
     let scheme = if has_tls { "https" } else { "http" };
     format!("{scheme}://{address}{PLAYGROUND_PATH}")
 }

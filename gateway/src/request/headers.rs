@@ -24,7 +24,7 @@ pub(super) fn method_and_query(head: &Parts) -> Bytes {
     lines.into()
 }
 
-/// Returns the headers with these names in the format of [`mosec_wire::Item::headers`]. If a header occurs
+/// Returns the headers with these names in the format of [`mosec_link::Item::headers`]. If a header occurs
 /// several times, includes each of its values. `first_lines`: the result of [`method_and_query`].
 ///
 /// # Errors

@@ -4,8 +4,8 @@ use std::io::Read as _;
 use std::sync::Arc;
 
 use mosec_gateway::{Config, PLAYGROUND_PATH};
+use mosec_link::Window;
 use mosec_types::ErrorCode;
-use mosec_wire::Window;
 
 use crate::client::{HTTP_VERSIONS, Version, body};
 use crate::harness::{TestGateway, eventually, key, serving, spec, spec_with};

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, Read as _};
 
 use bytes::Bytes;
-use mosec_wire::http::Chunks;
+use mosec_tls::http::Chunks;
 use serde::{Deserialize, Serialize};
 
 const CHUNK_BYTES: usize = 256 << 10;

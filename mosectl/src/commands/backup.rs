@@ -4,9 +4,9 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow};
+use mosec_api::BackupStream;
 use mosec_control_plane::backup;
 use mosec_files::durable;
-use mosec_wire::control::BackupStream;
 use tempfile::NamedTempFile;
 
 use crate::connect::{Connection, connect};

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use mosec_api::ControlError;
+use mosec_api::proto::PlanResponse;
 use mosec_gateway::PLAYGROUND_PATH;
 use mosec_types::{PipelineName, Revision};
-use mosec_wire::control::ControlError;
-use mosec_wire::control::proto::PlanResponse;
 
 use crate::connect::{Cluster, Connection, connect_for_write, fetch_report};
 use crate::deploy::load::{SpecOptions, load_spec};

@@ -6,8 +6,8 @@ use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::{Request, StatusCode};
-use mosec_wire::control::parse_address;
-use mosec_wire::http::{Client, Trust};
+use mosec_api::parse_address;
+use mosec_tls::http::{Client, Trust};
 use serde_json::json;
 
 use crate::failure::Result;

@@ -6,9 +6,9 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use clap::Subcommand;
 use mosec_control_plane::cli::parse_lifetime;
+use mosec_tls::{API_KEY_PREFIX, generate_api_key, hash_api_key};
 use mosec_types::feature::Feature;
 use mosec_types::{ApiKey, KeyHash, KeyName, Rate, Scope};
-use mosec_wire::tls::{API_KEY_PREFIX, generate_api_key, hash_api_key};
 use serde_json::json;
 
 use crate::connect::{Cluster, Connection, connect, connect_for_write};

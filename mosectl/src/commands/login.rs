@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use mosec_wire::control::{ClientConfig, ControlClient, JoinError, JoinTarget};
-use mosec_wire::tls::{Identity, LiveIdentity, Role};
+use mosec_api::{ClientConfig, ControlClient, JoinError, JoinTarget};
+use mosec_tls::{Identity, LiveIdentity, Role};
 
 use crate::connect::ControlPlaneAddresses;
 use crate::connect::context::{ContextDir, ContextState};

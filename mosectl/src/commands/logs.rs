@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use clap::ValueEnum;
-use mosec_wire::control::proto;
-use mosec_wire::control::proto::logs_reply::Part;
+use mosec_api::proto;
+use mosec_api::proto::logs_reply::Part;
 
 use crate::connect::{Cluster, Connection, connect};
 use crate::failure::Result;

@@ -64,6 +64,6 @@ fn relative_path(dir: &Path, base: &Path) -> PathBuf {
 
 /// Returns the directory of the file to which standard output is redirected, because `source` is relative to it.
 fn output_dir() -> Option<PathBuf> {
-    let file = mosec_wire::system::host::stdout_path().filter(|path| path.is_file())?;
+    let file = mosec_os::host::stdout_path().filter(|path| path.is_file())?;
     file.parent().map(Path::to_owned)
 }

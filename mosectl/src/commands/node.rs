@@ -13,8 +13,7 @@ use crate::failure::{Failure, Result, call_failure};
 use crate::options::watch::{self, Watch};
 use crate::options::{Output, parse_timeout};
 use crate::report::format::indent;
-use crate::report::status::Report;
-use crate::report::status::node_list;
+use crate::report::status::{Report, node_list};
 use crate::terminal::{Progress, print_to_stderr, sanitize};
 
 /// Interval between checks whether a node is drained.
@@ -105,7 +104,7 @@ async fn list(args: List) -> Result {
     watch::show(args.watch, args.output, fetch, |nodes| node_list::render(nodes)).await
 }
 
-fn node_failure(error: mosec_wire::control::ControlError) -> Failure {
+fn node_failure(error: mosec_api::ControlError) -> Failure {
     call_failure(error, &[Code::NotFound], "`mosectl node list` lists the nodes")
 }
 

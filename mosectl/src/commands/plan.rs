@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, anyhow};
-use mosec_types::topology::unreserved_gpu_users;
-use mosec_types::topology::{Deployment, Phase, Placement};
+use mosec_api::proto;
+use mosec_types::topology::{Deployment, Phase, Placement, unreserved_gpu_users};
 use mosec_types::{PipelineSpec, Revision};
-use mosec_wire::control::proto;
 use serde::Serialize;
 
 use crate::connect::{Cluster, Connection, connect};

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, anyhow};
 use mosec_control_plane::backup::{self, RestoreError, RestoreOptions};
 use mosec_control_plane::cli::parse_initial_member;
-use mosec_wire::tls::Identity;
+use mosec_tls::Identity;
 use serde_json::json;
 
 use crate::failure::{Failure, Result};

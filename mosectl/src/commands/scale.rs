@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mosec_api::ControlError;
 use mosec_types::PipelineName;
-use mosec_wire::control::ControlError;
 use serde_json::json;
 use tonic::Code;
 

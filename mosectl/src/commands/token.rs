@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use clap::Subcommand;
+use mosec_api::{NEVER_MS, TokenSpec, UNLIMITED_USES};
 use mosec_control_plane::cli::parse_lifetime;
+use mosec_tls::{JoinToken, Role};
 use mosec_types::NodeId;
-use mosec_wire::control::{NEVER_MS, TokenSpec, UNLIMITED_USES};
-use mosec_wire::tls::{JoinToken, Role};
 use serde_json::json;
 
 use crate::connect::{Connection, connect, connect_for_write};

@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use mosec_api::{ClientConfig, ControlClient};
 use mosec_control_plane::Keyring;
 use mosec_files::temp::LockedDir;
 use mosec_telemetry::traces::TraceOptions;
 use mosec_telemetry::{LogFormat, init_logging, stop_on_signal};
 use mosec_types::topology::NodeHealth;
 use mosec_types::units::parse_number;
-use mosec_wire::control::{ClientConfig, ControlClient};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 

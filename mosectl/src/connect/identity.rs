@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use mosec_wire::tls::{Identity, LiveIdentity};
+use mosec_tls::{Identity, LiveIdentity};
 
 /// An identity and its directory. When dropped, removes a replaced certificate authority from the directory.
 pub(crate) struct StoredIdentity {

@@ -4,9 +4,9 @@ use std::io;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
+use mosec_api::{JoinError, JoinTarget, load_or_join_with_progress};
 use mosec_files::{durable, text};
-use mosec_wire::control::{JoinError, JoinTarget, load_or_join_with_progress};
-use mosec_wire::tls::Identity;
+use mosec_tls::Identity;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::{Exit, Failure, Result};

@@ -11,9 +11,9 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, FromArgMatches};
+use mosec_api::{ClientConfig, ControlClient, ControlError, parse_address};
+use mosec_tls::Fingerprint;
 use mosec_types::PipelineName;
-use mosec_wire::control::{ClientConfig, ControlClient, ControlError, parse_address};
-use mosec_wire::tls::Fingerprint;
 use tonic::Code;
 
 use crate::connect::context::{Context, ContextDir, ContextState};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
-use mosec_wire::control::ControlError;
+use mosec_api::ControlError;
 use tokio::time::{Instant, sleep};
 
 use crate::failure::{Failure, Result};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use mosec_wire::control::ControlError;
-use mosec_wire::tls::Renewal;
+use mosec_api::ControlError;
+use mosec_tls::Renewal;
 use tokio::time::{Instant, sleep};
 
 use super::Console;

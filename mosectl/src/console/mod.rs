@@ -72,7 +72,7 @@ pub(crate) async fn listen(address: &str) -> Result<(TcpListener, String)> {
 pub(crate) fn url_of(address: &str) -> String {
     let address = address.trim().trim_end_matches('/');
     match address.parse::<SocketAddr>() {
-        Ok(bound) => format!("http://{}/", mosec_wire::port::local_address(bound)),
+        Ok(bound) => format!("http://{}/", mosec_os::port::local_address(bound)),
         _ if address.contains("://") => format!("{address}/"),
         _ => format!("http://{address}/"),
     }

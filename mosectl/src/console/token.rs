@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, ensure};
 use mosec_files::{durable, text};
-use mosec_wire::tls::{API_KEY_PREFIX, generate_api_key, hash_api_key};
+use mosec_tls::{API_KEY_PREFIX, generate_api_key, hash_api_key};
 
 /// 128 bits as hexadecimal digits. Nothing limits the attempts, so a token must be too long to guess.
 const MIN_LENGTH: usize = 32;

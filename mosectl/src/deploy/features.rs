@@ -1,10 +1,10 @@
 //! Checks that the control plane knows all settings of a pipeline. Earlier releases would ignore new ones.
 
 use anyhow::Context as _;
+use mosec_api::proto::NodeHealth;
 use mosec_control_plane::state::format::BUILD;
 use mosec_types::PipelineSpec;
 use mosec_types::feature::{Feature, Features, Unsupported};
-use mosec_wire::control::proto::NodeHealth;
 
 use crate::connect::Cluster;
 use crate::failure::Result;

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use mosec_api::ControlError;
+use mosec_api::proto::{RevisionRecord, StatusResponse};
 use mosec_types::rollout::MIN_STEP_TIMEOUT;
 use mosec_types::{PipelineName, Revision};
-use mosec_wire::control::ControlError;
-use mosec_wire::control::proto::RevisionRecord;
-use mosec_wire::control::proto::StatusResponse;
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
@@ -509,7 +508,7 @@ mod tests {
         };
         assert!(reason.contains("Traceback"));
         assert_eq!(rollout_outcome(&report, Revision(6)), Outcome::Removed);
-        let serving = mosec_wire::control::proto::Phase::Serving;
+        let serving = mosec_api::proto::Phase::Serving;
         response.deployments[0].deployment.as_mut().unwrap().phase = serving.into();
         assert!(matches!(
             rollout_outcome(&Report::try_from(response).unwrap(), Revision(9)),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mosec_wire::control::proto::{GatewayStatus, StatusResponse};
+use mosec_api::proto::{GatewayStatus, StatusResponse};
 use tokio::time::{sleep, timeout};
 
 use crate::connect::Cluster;

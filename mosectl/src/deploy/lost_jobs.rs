@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use mosec_api::proto::Backlog;
 use mosec_types::topology::Phase;
 use mosec_types::{ApiKey, KeyName, PipelineName, PipelineSpec, Revision};
-use mosec_wire::control::proto::Backlog;
 use tokio::time::timeout;
 
 use super::running_revisions;

@@ -26,11 +26,11 @@ pub(crate) mod weights;
 use std::path::Path;
 
 use anyhow::Context as _;
+use mosec_api::proto::{DeploymentStatus, PlanResponse};
 use mosec_bundle::Packed;
 use mosec_control_plane::comparison;
 use mosec_types::topology::{Deployment, Phase};
 use mosec_types::{PipelineName, PipelineSpec, Revision};
-use mosec_wire::control::proto::{DeploymentStatus, PlanResponse};
 
 use self::load::{SpecOptions, extension_of, load_with_defaults, resolve_file};
 use self::routes::PathChanges;

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use indexmap::IndexMap;
+use mosec_api::ControlError;
 use mosec_types::PipelineSpec;
 use mosec_types::spec::{DEFAULT_ROUTE, RESERVED_PATHS, RouteSpec};
-use mosec_wire::control::ControlError;
 use serde_json::value::{RawValue, to_raw_value};
 
 use crate::failure::{Failure, Result};

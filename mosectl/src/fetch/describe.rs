@@ -1,8 +1,8 @@
 //! Fetches the details of a pipeline or node.
 
 use anyhow::Context as _;
+use mosec_api::ControlError;
 use mosec_types::{NodeId, PipelineName};
-use mosec_wire::control::ControlError;
 use tonic::Code;
 
 use crate::connect::Cluster;

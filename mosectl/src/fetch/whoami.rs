@@ -1,7 +1,7 @@
 //! Checks that the cluster accepts an identity, and describes it.
 
 use anyhow::Context as _;
-use mosec_wire::tls::to_unix_ms;
+use mosec_tls::to_unix_ms;
 use serde::Serialize;
 
 use crate::connect::Cluster;

@@ -21,8 +21,8 @@ use mosec_control_plane::{
 use mosec_files::durable;
 use mosec_node_agent::{HostResources, host};
 use mosec_telemetry::traces::TraceOptions;
+use mosec_tls::{Identity, Role};
 use mosec_types::{Capacity, NodeId};
-use mosec_wire::tls::{Identity, Role};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -174,7 +174,7 @@ impl LocalCluster {
 
     /// Returns the URL of the gateway, such as `http://127.0.0.1:8000`.
     pub(crate) fn url(&self) -> String {
-        let gateway_address = mosec_wire::port::local_address(self.gateway_address);
+        let gateway_address = mosec_os::port::local_address(self.gateway_address);
         format!("{}://{gateway_address}", self.gateway_scheme)
     }
 

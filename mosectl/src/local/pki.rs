@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use anyhow::Context as _;
 use mosec_files::text;
-use mosec_wire::tls::{ClusterCa, Fingerprint, Identity, Role};
+use mosec_tls::{ClusterCa, Fingerprint, Identity, Role};
 
 use crate::failure::Failure;
 use crate::terminal::print_to_stderr;

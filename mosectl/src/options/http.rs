@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use hyper::header::{ACCEPT_ENCODING, CONTENT_LENGTH, HeaderName, HeaderValue, USER_AGENT};
 use hyper::{HeaderMap, Uri};
-use mosec_wire::http::{Client, Trust};
+use mosec_tls::http::{Client, Trust};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use crate::failure::{Failure, Result};

@@ -193,7 +193,7 @@ where
 
 #[cfg(test)]
 mod tests {
-    use mosec_wire::control::ControlError;
+    use mosec_api::ControlError;
 
     use super::*;
     use crate::report::status::Report;

@@ -1,6 +1,6 @@
 //! Formats the audit log for `mosectl audit`.
 
-use mosec_wire::control::proto;
+use mosec_api::proto;
 use serde::Serialize;
 
 use super::format::{dash, format_time, new_table, summarize_error};

@@ -5,7 +5,7 @@
 
 use std::fmt::Write as _;
 
-use mosec_wire::control::proto;
+use mosec_api::proto;
 use serde::Serialize;
 
 use crate::terminal::sanitize;

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use mosec_wire::control::proto;
-use mosec_wire::tls::{Identity, to_unix_ms};
+use mosec_api::proto;
+use mosec_tls::{Identity, to_unix_ms};
 use serde::Serialize;
 
 use super::format::{dash, format_time, new_table};

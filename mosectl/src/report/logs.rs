@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use chrono::SecondsFormat;
+use mosec_api::proto::OutputStream;
+use mosec_api::{MAX_POSITIONS, proto};
 use mosec_telemetry::json_log_to_text;
-use mosec_wire::control::MAX_POSITIONS;
-use mosec_wire::control::proto::{self, OutputStream};
 use serde::Serialize;
 
 use crate::report::format::format_time_as;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-use mosec_wire::control::proto;
+use mosec_api::proto;
 use serde::Serialize;
 
 use super::Watchable;

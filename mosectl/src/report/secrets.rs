@@ -1,6 +1,6 @@
 //! Formats secrets for `mosectl secret list`.
 
-use mosec_wire::control::proto;
+use mosec_api::proto;
 use serde::Serialize;
 
 use super::format::{dash, format_time, new_table};

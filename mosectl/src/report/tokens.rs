@@ -1,6 +1,6 @@
 //! Formats join tokens for `mosectl token list`.
 
-use mosec_wire::control::{NEVER_MS, UNLIMITED_USES, proto};
+use mosec_api::{NEVER_MS, UNLIMITED_USES, proto};
 use serde::Serialize;
 
 use super::format::{dash, format_time, new_table};

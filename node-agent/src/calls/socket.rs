@@ -10,7 +10,7 @@ use futures_util::future::{AbortHandle, abortable};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use mosec_dispatch::{Registry, Request};
-use mosec_shm_ring::system::imitate_small_buffer;
+use mosec_os::imitate_small_buffer;
 use mosec_types::{ErrorCode, StageIndex, StageKey};
 use serde::Serialize;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_api::{ControlClient, ControlError};
 use mosec_types::{Incarnation, NodeId, Topology, WorkerStatus};
-use mosec_wire::control::{ControlClient, ControlError};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use mosec_api::Preparations;
 use mosec_types::worker::trim_error;
 use mosec_types::{PipelineSpec, ReplicaId, StageKey, Topology};
-use mosec_wire::control::Preparations;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 

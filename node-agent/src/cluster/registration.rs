@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_api::{ControlClient, HeartbeatError, Heartbeats, Registration};
 use mosec_types::Topology;
-use mosec_wire::control::{ControlClient, HeartbeatError, Heartbeats, Registration};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

@@ -8,17 +8,17 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use mosec_dispatch::{DispatchMetrics, Links, Registry};
-use mosec_files::temp::LockedDir;
-use mosec_telemetry::{Admin, register_identity, register_process};
-use mosec_types::reach::MAX_UNREACHABLE;
-use mosec_types::{Capacity, Incarnation};
-use mosec_wire::control::{
+use mosec_api::{
     ClientConfig, ControlClient, ControlError, Heartbeats, Registration, TopologyCache, host_of,
     reachable_address, renew_periodically,
 };
-use mosec_wire::link::transport::{ListenerConfig, QuicConnector, QuicListener, ResetSecret, Settings};
-use mosec_wire::tls::{LiveIdentity, Role};
+use mosec_dispatch::{DispatchMetrics, Links, Registry};
+use mosec_files::temp::LockedDir;
+use mosec_link::transport::{ListenerConfig, QuicConnector, QuicListener, ResetSecret, Settings};
+use mosec_telemetry::{Admin, register_identity, register_process};
+use mosec_tls::{LiveIdentity, Role};
+use mosec_types::reach::MAX_UNREACHABLE;
+use mosec_types::{Capacity, Incarnation};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

@@ -162,7 +162,7 @@ fn finish(path: &Path, variables_id: Option<String>) -> std::io::Result<()> {
         File::create_new(path.join(VARIABLES_FILE))?.write_all(id.as_bytes())?;
     }
     // Installers sync nothing, and write too many files to sync each.
-    mosec_shm_ring::system::host::sync_file_system(&File::open(path)?)
+    mosec_os::host::sync_file_system(&File::open(path)?)
 }
 
 async fn has_uv(env: &Launcher) -> bool {

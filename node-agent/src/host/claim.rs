@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
+use mosec_link::transport::LinkSocket;
 use mosec_telemetry::{Admin, MetricsRegistry};
-use mosec_wire::link::transport::LinkSocket;
 
 /// Name of the file that is locked while an agent uses its data directory.
 const LOCK_FILE: &str = "lock";

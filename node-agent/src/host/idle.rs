@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use mosec_shm_ring::system::host::{TICKS_PER_SECOND, idle_ticks};
+use mosec_os::host::{TICKS_PER_SECOND, idle_ticks};
 
 #[derive(Default)]
 pub struct IdleMeter {

@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 
-use mosec_shm_ring::system::PORTABLE_VARIABLE;
+use mosec_os::PORTABLE_VARIABLE;
 use tokio::process::Command;
 
 /// Variables that workers receive. A name that ends with `*` stands for all names with this prefix.

@@ -4,12 +4,11 @@
 //! with `Delegate=yes` in a systemd unit. In cgroups v2, a group that contains processes cannot limit its children.
 //! Therefore, the agent first moves itself into a child.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::{fs, io};
 
-use mosec_shm_ring::system::host;
+use mosec_os::host;
 use parking_lot::Mutex;
 
 use super::cgroup::{Hierarchy, V1, V2};

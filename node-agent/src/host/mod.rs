@@ -11,7 +11,7 @@ pub(crate) mod usage;
 
 use std::path::Path;
 
-use mosec_shm_ring::system::{host, is_portable};
+use mosec_os::{host, is_portable};
 use mosec_types::Capacity;
 use mosec_types::resources::WHOLE_CPU;
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use mosec_shm_ring::system::host;
+use mosec_os::host;
 use parking_lot::Mutex;
 
 use super::cgroup::{V1, V2};

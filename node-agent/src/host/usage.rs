@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use mosec_shm_ring::system::host::{self, TICKS_PER_SECOND};
+use mosec_os::host;
+use mosec_os::host::TICKS_PER_SECOND;
 use mosec_telemetry::{Gauges, Kind, LabeledMetric, MetricsRegistry, saturating_i64};
 use mosec_types::{StageKey, WorkerUsage};
 use parking_lot::Mutex;

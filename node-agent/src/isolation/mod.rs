@@ -17,8 +17,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use mosec_shm_ring::system::host::{self, Access};
-use mosec_shm_ring::system::is_portable;
+use mosec_os::host::Access;
+use mosec_os::{host, is_portable};
 use mosec_types::PipelineName;
 use tokio::process::Command;
 

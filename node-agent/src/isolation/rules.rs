@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use mosec_shm_ring::system::host::Access;
+use mosec_os::host::Access;
 
 /// Directory for semaphores and for the shared memory of libraries. They accept no other one.
 pub(super) const SHARED_MEMORY: &str = "/dev/shm";

@@ -1,6 +1,6 @@
 //! Splits the output of workers into lines. Pure.
 
-use mosec_wire::control::proto::OutputStream;
+use mosec_api::proto::OutputStream;
 
 /// One line of a worker's log.
 #[derive(Debug, Clone, PartialEq, Eq)]

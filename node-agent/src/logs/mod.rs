@@ -14,9 +14,10 @@ use std::io::IsTerminal as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mosec_api::proto;
+use mosec_api::proto::OutputStream;
 use mosec_telemetry::{atomic_pieces, log_timestamp, logs_are_json, now_unix_ms};
 use mosec_types::{NodeId, PipelineName};
-use mosec_wire::control::proto::{self, OutputStream};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::watch;

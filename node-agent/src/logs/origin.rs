@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use mosec_api::proto::OutputStream;
 use mosec_types::{NodeId, PipelineName};
-use mosec_wire::control::proto::OutputStream;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::{Stream, stream};
+use mosec_api::{ControlClient, LogRequest, MAX_CHUNK_BYTES, proto};
 use mosec_telemetry::now_unix_ms;
 use mosec_types::{Incarnation, NodeId, ReplicaId, Revision, StageIndex, StageKey};
-use mosec_wire::control::{ControlClient, LogRequest, MAX_CHUNK_BYTES, proto};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;

@@ -11,7 +11,7 @@ use std::time::UNIX_EPOCH;
 
 use mosec_bundle::format_size;
 use mosec_files::durable::parent;
-use mosec_shm_ring::system::host;
+use mosec_os::host;
 
 use super::uploaded::{RESERVED_BYTES, VERIFIED_TIME};
 use crate::code::space;

@@ -10,11 +10,11 @@ use std::{fs, io};
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
+use mosec_api::ControlClient;
 use mosec_bundle::format_size;
 use mosec_telemetry::saturating_i64;
 use mosec_types::spec::{ModelFiles, ModelKind};
 use mosec_types::{PipelineName, Revision, StageSpec, Topology};
-use mosec_wire::control::ControlClient;
 use parking_lot::Mutex;
 use prometheus::IntGauge;
 use tokio::sync::watch;

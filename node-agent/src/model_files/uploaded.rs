@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
+use mosec_api::ControlClient;
 use mosec_bundle::weights::{FileList, ListedFile, PART_BYTES, Part};
 use mosec_bundle::{format_size, id_of};
 use mosec_types::BundleId;
 use mosec_types::spec::ModelFiles;
-use mosec_wire::control::ControlClient;
 
 use super::downloader::Failure;
 use crate::code::{disk, space};

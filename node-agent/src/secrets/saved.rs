@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use mosec_files::durable;
+use mosec_tls::{Identity, load_or_create_secret};
 use mosec_types::SecretName;
-use mosec_wire::tls::{Identity, load_or_create_secret};
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac;
 

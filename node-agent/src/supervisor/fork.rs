@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use mosec_os::{host, is_portable};
 use mosec_shm_ring::Readable;
-use mosec_shm_ring::system::{host, is_portable};
 use mosec_types::resources::VISIBLE_DEVICES;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, getpid};

@@ -45,7 +45,7 @@ const BASE_PYTHON: &str = "MOSEC_INTERNAL_BASE_PYTHON";
 
 /// Maximum length of the path in which directories for sockets are created. The path of a Unix socket has at most 107 bytes,
 /// and 103 on macOS. The directory adds 23, and vLLM adds 37 for a name that is a UUID.
-const MAX_TEMP_DIR_BYTES: usize = mosec_shm_ring::system::MAX_SOCKET_PATH_BYTES - 23 - 37;
+const MAX_TEMP_DIR_BYTES: usize = mosec_os::MAX_SOCKET_PATH_BYTES - 23 - 37;
 
 /// Follows the class in a pipeline that needs a [`Feature`]. `runner.py` removes it. The package of an earlier release
 /// would ignore the feature, and fails to load the class instead.
@@ -533,7 +533,7 @@ fn open_metrics_socket(replica: &Replica, inputs: &Inputs) -> Option<MetricsSock
     }
     let log_error = |error| tracing::warn!(%error, "cannot open the socket for the metrics of a worker");
     let dir = inputs.sandbox.as_ref().map(|sandbox| sandbox.temp_dir.clone());
-    let dir = dir.or_else(|| mosec_shm_ring::system::is_portable().then(|| socket_parent(replica)));
+    let dir = dir.or_else(|| mosec_os::is_portable().then(|| socket_parent(replica)));
     let socket = replica.shared.metrics_receiver.listen(
         (replica.pool.stage, replica.id),
         replica.metric_labels(),
@@ -549,7 +549,7 @@ fn try_limit_memory(pid: u32, bytes: u64) -> Option<MemoryLimit> {
     const EFFECT: &str = "workers that exceed the `memory` of their stage are reported";
     static LOG_ONCE: Once = Once::new();
     let log_error = |error: std::io::Error| {
-        LOG_ONCE.call_once(|| match mosec_shm_ring::system::is_portable() {
+        LOG_ONCE.call_once(|| match mosec_os::is_portable() {
             // `mosectl up` shows only warnings.
             true => tracing::warn!(
                 "the memory of workers is not limited, because memory limits are unavailable on macOS; {EFFECT}"

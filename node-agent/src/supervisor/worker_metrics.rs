@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mosec_shm_ring::system::is_portable;
+use mosec_os::is_portable;
 use mosec_telemetry::{MetricsRegistry, ReplicaMetrics, ReplicaTotals, Source};
 use mosec_types::{ReplicaId, StageKey};
 use parking_lot::Mutex;

@@ -6,13 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use mosec_dispatch::Payload;
 use mosec_dispatch::places::reservation_time;
-use mosec_types::{ErrorCode, Incarnation, ReplicaId, RequestId, RouteIndex, SpanKind, StageKey};
-use mosec_wire::link::frame::{Frame, FrameError, Kind};
-use mosec_wire::link::transport::{
+use mosec_link::frame::{Frame, FrameError, Kind};
+use mosec_link::transport::{
     CloseCode, Connection, ListenerConfig, MAX_INLINE_BYTES, QuicConnector, QuicListener, Settings, in_memory,
 };
-use mosec_wire::tls::{ClusterCa, Role};
-use mosec_wire::{Batch, Demand, Disposition, Item, ItemResponse, LinkError};
+use mosec_link::{Batch, Demand, Disposition, Item, ItemResponse, LinkError};
+use mosec_tls::{ClusterCa, Role};
+use mosec_types::{ErrorCode, Incarnation, ReplicaId, RequestId, RouteIndex, SpanKind, StageKey};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mosec_dispatch::{Outcome, Payload, Request, ResponseSink};
+use mosec_link::frame::Frame;
 use mosec_types::ErrorCode;
-use mosec_wire::link::frame::Frame;
 use parking_lot::Mutex;
 
 use super::harness::{key, request_with_sink, wait_for_batch};

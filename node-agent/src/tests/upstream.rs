@@ -6,10 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use mosec_dispatch::{Connect, DispatchMetrics, Links, Registry, StageConfig};
+use mosec_link::LinkError;
+use mosec_link::transport::{Connection, in_memory};
 use mosec_types::topology::Node;
 use mosec_types::{ErrorCode, NodeId};
-use mosec_wire::LinkError;
-use mosec_wire::link::transport::{Connection, in_memory};
 use tokio_util::sync::CancellationToken;
 
 use super::harness::{TIMEOUT, TestNode, key, node_entry, request, topology, wait_for_batch, within};

@@ -8,10 +8,10 @@ use bytes::Bytes;
 use mosec_dispatch::large::{self, TOO_LARGE};
 use mosec_dispatch::retry::FailureCause;
 use mosec_dispatch::{Outcome, Payload, ResponseSink, Returned, Tunnel, job};
+use mosec_link::frame::Frame;
+use mosec_link::{Disposition, ItemResponse};
 use mosec_shm_ring::now_micros;
 use mosec_types::{ErrorCode, Span, SpanKind};
-use mosec_wire::link::frame::Frame;
-use mosec_wire::{Disposition, ItemResponse};
 
 use super::batches::{IncomingBatch, UnsentBytes, UnsentPayload};
 use super::transfers;
@@ -245,9 +245,9 @@ impl ResponseSink for LinkResponder {
 
 #[cfg(test)]
 mod tests {
+    use mosec_link::frame::DEFAULT_MAX_BODY_BYTES;
+    use mosec_link::transport::{Connection, MAX_INLINE_BYTES, in_memory};
     use mosec_types::{Revision, StageIndex, StageKey};
-    use mosec_wire::link::frame::DEFAULT_MAX_BODY_BYTES;
-    use mosec_wire::link::transport::{Connection, MAX_INLINE_BYTES, in_memory};
 
     use super::*;
     use crate::tests::within;

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use mosec_dispatch::retry::FailureCause;
 use mosec_dispatch::{DispatchedBatch, Origin, Payload, Request, Responder, Stream, Target, large, pin};
+use mosec_link::frame::{Frame, FrameError};
+use mosec_link::transport::{CloseCode, Connection, FrameSender};
+use mosec_link::{Batch, Item, LinkError};
 use mosec_types::{ErrorCode, RouteIndex};
-use mosec_wire::link::frame::{Frame, FrameError};
-use mosec_wire::link::transport::{CloseCode, Connection, FrameSender};
-use mosec_wire::{Batch, Item, LinkError};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 

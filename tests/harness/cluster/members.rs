@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use anyhow::Context as _;
-use mosec_wire::control::{ClientConfig, ControlClient, Service, endpoint};
-use mosec_wire::tls::Identity;
+use mosec_api::{ClientConfig, ControlClient, Service, endpoint};
+use mosec_tls::Identity;
 
 use super::{Cluster, OPERATOR};
 use crate::{Daemon, TIMEOUT, binary, eventually, unused_address};

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use mosec_api::proto;
+use mosec_api::proto::logs_reply::Part;
 use mosec_types::Scope;
-use mosec_wire::control::proto;
-use mosec_wire::control::proto::logs_reply::Part;
 
 pub(crate) fn in_status(scope: &Scope, status: &mut proto::StatusResponse) {
     // The pattern names every field, so that each new one needs a decision.

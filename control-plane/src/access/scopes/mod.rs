@@ -103,8 +103,8 @@ mod tests {
     use std::collections::BTreeSet;
     use std::time::SystemTime;
 
-    use mosec_wire::control::METHOD_PATHS;
-    use mosec_wire::tls::Role;
+    use mosec_api::METHOD_PATHS;
+    use mosec_tls::Role;
 
     use super::*;
     use crate::access::table;

@@ -1,6 +1,6 @@
 //! API call that returns the audit trail.
 
-use mosec_wire::control::proto;
+use mosec_api::proto;
 
 use crate::api::Api;
 use crate::api::forward::Failure;

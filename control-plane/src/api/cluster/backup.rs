@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream;
+use mosec_api::proto;
 use mosec_telemetry::now_unix_ms;
 use mosec_types::BundleId;
-use mosec_wire::control::proto;
 use openraft::ServerState;
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Request, Response, Status};

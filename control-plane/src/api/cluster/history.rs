@@ -5,11 +5,11 @@
 
 use std::time::Instant;
 
+use mosec_api::proto;
+use mosec_tls::Role;
 use mosec_types::spec::MAX_REPLICAS;
 use mosec_types::units::to_millis;
 use mosec_types::{HistoryId, Topology};
-use mosec_wire::control::proto;
-use mosec_wire::tls::Role;
 use tonic::{Request, Response, Status};
 
 use crate::access;

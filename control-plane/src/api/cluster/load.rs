@@ -3,11 +3,11 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Instant;
 
+use mosec_api::proto;
 use mosec_types::latency::percentile;
 use mosec_types::recent::{ResponseRates, StageWork};
 use mosec_types::topology::{Deployment, NodeHealth, Phase, Placement};
 use mosec_types::{NodeId, Revision, StageKey};
-use mosec_wire::control::proto;
 
 use crate::planner::failures::StartFailures;
 use crate::reconcile::LeaderState;

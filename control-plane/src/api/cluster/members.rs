@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mosec_wire::control::proto;
+use mosec_api::proto;
 use openraft::{BasicNode, Membership};
 use tokio::sync::watch;
 use tokio::time::timeout;

@@ -9,7 +9,7 @@ pub(crate) mod nodes;
 mod status;
 pub(crate) mod targets;
 
-use mosec_wire::control::proto;
+use mosec_api::proto;
 
 use super::Api;
 use super::forward::Failure;

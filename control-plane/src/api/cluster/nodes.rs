@@ -1,8 +1,8 @@
 //! API calls that register, drain and remove nodes, and the call with which an agent leaves.
 
+use mosec_api::{port_of, proto};
 use mosec_types::resources::MAX_GPUS;
 use mosec_types::{Capacity, Incarnation, NodeId};
-use mosec_wire::control::{port_of, proto};
 use tonic::{Request, Response, Status};
 
 use crate::access;

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use mosec_api::proto;
 use mosec_types::NodeId;
 use mosec_types::feature::{Feature, Features};
 use mosec_types::reach::Transport;
 use mosec_types::topology::{Node, Phase, Placement};
 use mosec_types::units::to_millis;
-use mosec_wire::control::proto;
 
 use super::history;
 use super::load::Sums;

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use mosec_wire::control::proto::control_plane_server::ControlPlane as _;
-use mosec_wire::control::{host_of, proto, reachable_address};
+use mosec_api::proto::control_plane_server::ControlPlane as _;
+use mosec_api::{host_of, proto, reachable_address};
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::timeout;

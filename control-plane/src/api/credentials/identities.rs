@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use mosec_api::proto;
 use mosec_telemetry::now_unix_ms;
+use mosec_tls::{Fingerprint, LiveIdentity, TlsError};
 use mosec_types::NodeId;
 use mosec_types::feature::Feature;
-use mosec_wire::control::proto;
-use mosec_wire::tls::{Fingerprint, LiveIdentity, TlsError};
 use tonic::{Request, Response, Status};
 
 use crate::access;

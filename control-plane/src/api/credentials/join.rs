@@ -5,12 +5,12 @@
 
 use std::time::{Instant, SystemTime};
 
+use mosec_api::proto;
+use mosec_api::proto::control_plane_server::ControlPlane as _;
 use mosec_telemetry::now_unix_ms;
+use mosec_tls::{Claims, PeerIdentity, Role, hash_secret};
 use mosec_types::topology::NodeHealth;
 use mosec_types::units::to_millis;
-use mosec_wire::control::proto;
-use mosec_wire::control::proto::control_plane_server::ControlPlane as _;
-use mosec_wire::tls::{Claims, PeerIdentity, Role, hash_secret};
 use tonic::{Request, Response, Status};
 
 use super::identities::parse_certificate;

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mosec_api::proto;
+use mosec_api::proto::control_plane_server::ControlPlane as _;
+use mosec_tls::{Certificate, LiveIdentity};
 use mosec_types::text::with_causes;
-use mosec_wire::control::proto;
-use mosec_wire::control::proto::control_plane_server::ControlPlane as _;
-use mosec_wire::tls::{Certificate, LiveIdentity};
 use tokio::sync::mpsc;
 use tonic::Request;
 

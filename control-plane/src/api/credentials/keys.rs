@@ -1,9 +1,9 @@
 //! API calls that create, list and delete API keys.
 
+use mosec_api::proto;
 use mosec_telemetry::now_unix_ms;
 use mosec_types::feature::Feature;
 use mosec_types::{ApiKey, KeyName};
-use mosec_wire::control::proto;
 
 use crate::api::forward::Failure;
 use crate::api::pipelines::features;

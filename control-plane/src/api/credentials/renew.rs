@@ -1,10 +1,10 @@
 //! API calls that renew certificates. The leader logs a renewal before a member with the key signs it.
 
+use mosec_api::proto;
+use mosec_api::proto::control_plane_server::ControlPlane as _;
 use mosec_telemetry::now_unix_ms;
+use mosec_tls::{Role, TlsError, to_unix_ms};
 use mosec_types::units::to_millis;
-use mosec_wire::control::proto;
-use mosec_wire::control::proto::control_plane_server::ControlPlane as _;
-use mosec_wire::tls::{Role, TlsError, to_unix_ms};
 use tonic::{Code, Request, Response, Status};
 
 use super::identities::parse_certificate;

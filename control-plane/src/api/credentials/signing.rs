@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use mosec_wire::control::{Call, JOIN_ATTEMPT_TIMEOUT, MAX_MESSAGE_BYTES, Service, proto};
-use mosec_wire::tls::{Claims, ClusterCa, LiveIdentity, SigningRequest, Validity};
+use mosec_api::{Call, JOIN_ATTEMPT_TIMEOUT, MAX_MESSAGE_BYTES, Service, proto};
+use mosec_tls::{Claims, ClusterCa, LiveIdentity, SigningRequest, Validity};
 use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 

@@ -1,9 +1,9 @@
 //! API calls that create, list and revoke join tokens.
 
+use mosec_api::{LIMITED_ROLE_REMARK, NEVER_MS, UNLIMITED_USES, proto};
 use mosec_telemetry::now_unix_ms;
+use mosec_tls::Role;
 use mosec_types::NodeId;
-use mosec_wire::control::{LIMITED_ROLE_REMARK, NEVER_MS, UNLIMITED_USES, proto};
-use mosec_wire::tls::Role;
 use tonic::Status;
 
 use crate::api::forward::Failure;

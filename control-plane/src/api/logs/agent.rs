@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _};
+use mosec_api::{MAX_CHUNK_BYTES, proto};
 use mosec_types::NodeId;
-use mosec_wire::control::{MAX_CHUNK_BYTES, proto};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};

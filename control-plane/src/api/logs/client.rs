@@ -4,11 +4,11 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, future, stream};
+use mosec_api::proto::logs_reply::Part as Reply;
+use mosec_api::{MAX_POSITIONS, proto};
 use mosec_telemetry::GaugeGuard;
 use mosec_types::topology::NodeHealth;
 use mosec_types::{NodeId, PipelineName};
-use mosec_wire::control::proto::logs_reply::Part as Reply;
-use mosec_wire::control::{MAX_POSITIONS, proto};
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Request, Response, Status};
 

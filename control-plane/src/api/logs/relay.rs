@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use mosec_api::proto;
 use mosec_types::NodeId;
-use mosec_wire::control::proto;
 use parking_lot::Mutex;
 use rand::Rng as _;
 use tokio::sync::{mpsc, watch};

@@ -2,8 +2,8 @@
 
 use bytes::BytesMut;
 use futures_util::stream;
+use mosec_api::{BUNDLE_TIMEOUT, bundle_chunks, collect_bundle, proto};
 use mosec_types::{BundleId, PipelineSpec};
-use mosec_wire::control::{BUNDLE_TIMEOUT, bundle_chunks, collect_bundle, proto};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use mosec_api::has_lost_args;
 use mosec_types::PipelineSpec;
 use mosec_types::feature::{Feature, Features, Unsupported};
 use mosec_types::topology::{Node, NodeHealth};
-use mosec_wire::control::has_lost_args;
 use tonic::Status;
 
 use crate::api::Api;

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
+use mosec_api::proto;
 use mosec_types::topology::{Deployment, Phase};
 use mosec_types::{PipelineSpec, Revision};
-use mosec_wire::control::proto;
 
 use super::features;
 use crate::api::cluster::history::check_no_former_history;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use mosec_api::proto;
 use mosec_types::feature::Feature;
 use mosec_types::units::to_millis;
 use mosec_types::{PipelineName, Revision};
-use mosec_wire::control::proto;
 use tonic::Status;
 
 use super::{bundles, features};

@@ -1,8 +1,8 @@
 //! API calls that change running pipelines without creating a revision.
 
+use mosec_api::proto;
 use mosec_types::Revision;
 use mosec_types::spec::MAX_REPLICAS;
-use mosec_wire::control::proto;
 
 use super::revisions::parse_pipeline;
 use crate::api::forward::Failure;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use mosec_api::proto::{HasBundleRequest, HasBundleResponse};
 use mosec_bundle::weights::Total;
 use mosec_types::{BundleId, PipelineSpec, Scope};
-use mosec_wire::control::proto::{HasBundleRequest, HasBundleResponse};
 use tonic::{Request, Status};
 
 use crate::access::{self, Caller};

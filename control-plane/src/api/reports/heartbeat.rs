@@ -2,10 +2,10 @@
 //! to the leader.
 
 use futures_util::{StreamExt as _, stream};
+use mosec_api::proto;
+use mosec_api::proto::heartbeat_reply::Reply;
 use mosec_types::feature::Feature;
 use mosec_types::{Incarnation, NodeId, StageKey, WorkerStatus};
-use mosec_wire::control::proto;
-use mosec_wire::control::proto::heartbeat_reply::Reply;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use mosec_api::proto;
 use mosec_types::feature::Feature;
 use mosec_types::key::MAX_KEYS;
 use mosec_types::reach::MAX_UNREACHABLE;
 use mosec_types::traffic::Counts;
 use mosec_types::{Revision, Unreachable};
-use mosec_wire::control::proto;
 use tonic::{Request, Response, Status};
 
 use crate::access;

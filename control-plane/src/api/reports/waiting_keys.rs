@@ -2,7 +2,7 @@
 //!
 //! This is only a hint, so it may be lost. The gateway with the requests repeats it as long as they wait.
 
-use mosec_wire::control::proto;
+use mosec_api::proto;
 use tokio::sync::watch;
 
 use crate::api::Api;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use mosec_api::{MAX_SECRET_BYTES, SecretValue, proto};
 use mosec_types::SecretName;
-use mosec_wire::control::{MAX_SECRET_BYTES, SecretValue, proto};
 use tonic::Status;
 
 use crate::api::forward::Failure;

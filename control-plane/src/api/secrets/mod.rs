@@ -5,9 +5,9 @@ pub(crate) mod values;
 
 use std::collections::BTreeSet;
 
+use mosec_api::{MAX_SECRET_BYTES, SecretValue, proto};
 use mosec_types::SecretName;
 use mosec_types::topology::Deployment;
-use mosec_wire::control::{MAX_SECRET_BYTES, SecretValue, proto};
 use tonic::Status;
 
 use super::forward::{Failure, parse_scope};

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use mosec_api::proto;
 use mosec_types::topology::Deployment;
 use mosec_types::{NodeId, PipelineSpec, Revision, StageIndex, StageKey, StageSpec};
-use mosec_wire::control::proto;
 use tonic::{Request, Response, Status};
 
 use super::keys;

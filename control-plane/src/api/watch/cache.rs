@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_api::proto::topology_update::Change;
+use mosec_api::{RunningChecksum, proto};
 use mosec_types::Topology;
-use mosec_wire::control::proto::topology_update::Change;
-use mosec_wire::control::{RunningChecksum, proto};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::watch::{self, Receiver};
@@ -172,7 +172,7 @@ fn full_update(topology: &Topology) -> proto::TopologyUpdate {
 
 #[cfg(test)]
 mod tests {
-    use mosec_wire::control::topology_checksum;
+    use mosec_api::topology_checksum;
 
     use super::*;
     use crate::fixtures::{RandomChanges, model, up_node};

@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
+use mosec_api::proto;
 use mosec_telemetry::GaugeGuard;
-use mosec_wire::control::proto;
 use tokio::sync::watch::Receiver;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};

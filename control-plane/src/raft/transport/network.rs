@@ -1,14 +1,13 @@
 //! Sends Raft messages to other members over gRPC.
 
-use mosec_wire::control::is_revoked;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mosec_wire::control::raft::raft_client::RaftClient;
-use mosec_wire::control::raft::{Addressing, DescribeRequest, RaftReply, RaftRequest, SnapshotChunk};
-use mosec_wire::control::{MAX_MESSAGE_BYTES, with_cause};
+use mosec_api::raft::raft_client::RaftClient;
+use mosec_api::raft::{Addressing, DescribeRequest, RaftReply, RaftRequest, SnapshotChunk};
+use mosec_api::{MAX_MESSAGE_BYTES, is_revoked, with_cause};
 use openraft::BasicNode;
 use openraft::error::{
     InstallSnapshotError, NetworkError, PayloadTooLarge, RPCError, RaftError, RemoteError, Timeout,

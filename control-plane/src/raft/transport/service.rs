@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use mosec_wire::control::raft::{
+use mosec_api::raft::{
     Addressing, DescribeReply, DescribeRequest, RaftReply, RaftRequest, SnapshotChunk, raft_server,
 };
 use openraft::error::RaftError;

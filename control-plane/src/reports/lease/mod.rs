@@ -76,7 +76,7 @@ pub struct AgentSettings {
     /// The hundredths of each GPU that stopping replicas still use.
     pub stopping_gpus: BTreeMap<u32, u32>,
     /// Only passed on to clients.
-    pub templates: Vec<mosec_wire::control::proto::TemplateStatus>,
+    pub templates: Vec<mosec_api::proto::TemplateStatus>,
 }
 
 impl Lease {

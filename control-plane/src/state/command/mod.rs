@@ -7,12 +7,12 @@ mod secrets;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mosec_tls::Fingerprint;
 use mosec_types::topology::{NodeHealth, Phase};
 use mosec_types::{
     ApiKey, Capacity, HistoryId, Incarnation, KeyName, NodeId, PipelineName, PipelineSpec, Revision,
     RotationStep, Scope, SecretName, StageIndex,
 };
-use mosec_wire::tls::Fingerprint;
 use serde::{Deserialize, Serialize};
 
 pub use self::placements::PlacementsByNode;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mosec_tls::{Certificate, Claims, Lineage, PeerIdentity, Role, to_unix_ms};
 use mosec_types::{NodeId, Scope, Trust};
-use mosec_wire::tls::{Certificate, Claims, Lineage, PeerIdentity, Role, to_unix_ms};
 use serde::{Deserialize, Serialize};
 
 use crate::state::limits::MAX_IDENTITIES;

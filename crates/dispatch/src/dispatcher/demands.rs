@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mosec_wire::Room;
+use mosec_link::Room;
 use tokio::time::Instant;
 
 use super::Dispatcher;

@@ -20,8 +20,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use mosec_link::Window;
 use mosec_types::{ErrorCode, RequestId, Span, SpanKind};
-use mosec_wire::Window;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;

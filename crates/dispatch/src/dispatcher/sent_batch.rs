@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use mosec_link::Part;
 use mosec_types::{ErrorCode, SpanKind};
-use mosec_wire::Part;
 use tokio::time::Instant;
 
 use super::Dispatcher;

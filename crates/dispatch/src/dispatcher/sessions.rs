@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use mosec_link::Window;
 use mosec_types::ErrorCode;
-use mosec_wire::Window;
 
 use super::Dispatcher;
 use crate::policy::targets::{TargetId, rooms};
@@ -61,7 +61,7 @@ impl Dispatcher {
 
 #[cfg(test)]
 mod tests {
-    use mosec_wire::Room;
+    use mosec_link::Room;
 
     use super::*;
     use crate::dispatcher::tests::{Bench, window};

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_link::Demand;
 use mosec_types::recent::StageMeter;
 use mosec_types::{ErrorCode, StageKey};
-use mosec_wire::Demand;
 use tokio::time::Instant;
 
 use crate::dispatcher::backlog::{Backlog, UpstreamCredit};

@@ -9,9 +9,9 @@ mod spool;
 use std::io;
 
 use bytes::{Buf as _, Bytes};
+use mosec_link::{Item, Payload};
 use mosec_types::RouteIndex;
 use mosec_types::spec::MAX_CLUSTER_REQUEST_BYTES;
-use mosec_wire::{Item, Payload};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 pub use self::pace::give_way;

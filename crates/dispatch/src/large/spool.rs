@@ -10,9 +10,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use mosec_link::{Payload, PayloadFile};
 use mosec_types::ErrorCode;
-use mosec_wire::Payload;
-use mosec_wire::link::PayloadFile;
 use tokio::task::spawn_blocking;
 
 use super::THRESHOLD_BYTES;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_link::LinkError;
+use mosec_link::frame::{Frame, FrameError};
+use mosec_link::transport::{CloseCode, Connection, FrameReceiver, TunnelListener};
 use mosec_types::NodeId;
 use mosec_types::topology::MAX_PAUSE;
-use mosec_wire::LinkError;
-use mosec_wire::link::frame::{Frame, FrameError};
-use mosec_wire::link::transport::{CloseCode, Connection, FrameReceiver, TunnelListener};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use mosec_link::LinkError;
+use mosec_link::transport::{Connection, FrameSender, QuicConnector};
 use mosec_types::topology::{Node, NodeHealth};
 use mosec_types::{NodeId, Topology};
-use mosec_wire::LinkError;
-use mosec_wire::link::transport::{Connection, FrameSender, QuicConnector};
 use rand::Rng as _;
 use tokio::task::JoinSet;
 use tokio::time::Instant;

@@ -9,10 +9,10 @@ mod transfers;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use mosec_link::frame::Frame;
+use mosec_link::transport::{CloseCode, FrameSender, IncomingTunnel};
+use mosec_link::{Batch, Demand, Disposition, Item, ItemResponse, Payload};
 use mosec_types::{ErrorCode, NodeId, Span, SpanKind, StageIndex, StageKey};
-use mosec_wire::link::frame::Frame;
-use mosec_wire::link::transport::{CloseCode, FrameSender, IncomingTunnel};
-use mosec_wire::{Batch, Demand, Disposition, Item, ItemResponse, Payload};
 use parking_lot::Mutex;
 use prometheus::IntCounter;
 use tokio::time::Instant;

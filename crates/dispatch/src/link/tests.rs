@@ -5,15 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use mosec_link::frame::{DEFAULT_MAX_BODY_BYTES, Frame};
+use mosec_link::transport::{CloseCode, Connection, ListenerConfig, QuicConnector, QuicListener, Settings};
+use mosec_link::{Batch, Disposition, ItemResponse, LinkError, transport};
 use mosec_telemetry::MetricsRegistry;
+use mosec_tls::{ClusterCa, Role};
 use mosec_types::topology::{Node, NodeHealth};
 use mosec_types::{ErrorCode, Incarnation, NodeId, RouteIndex, Unreachable};
-use mosec_wire::link::frame::{DEFAULT_MAX_BODY_BYTES, Frame};
-use mosec_wire::link::transport::{
-    self, CloseCode, Connection, ListenerConfig, QuicConnector, QuicListener, Settings,
-};
-use mosec_wire::tls::{ClusterCa, Role};
-use mosec_wire::{Batch, Disposition, ItemResponse, LinkError};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;

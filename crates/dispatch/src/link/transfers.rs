@@ -4,9 +4,9 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use mosec_link::transport::{IncomingTunnel, TunnelStream};
+use mosec_link::{Item, Payload};
 use mosec_types::ErrorCode;
-use mosec_wire::link::transport::{IncomingTunnel, TunnelStream};
-use mosec_wire::{Item, Payload};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{Link, OpenItem};

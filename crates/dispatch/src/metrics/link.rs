@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use mosec_link::frame::FrameError;
+use mosec_link::{LinkError, LinkStats};
 use mosec_telemetry::{Counters, Gauges, Kind, MetricsRegistry, ReadMetric, saturating_i64};
 use mosec_types::NodeId;
-use mosec_wire::link::frame::FrameError;
-use mosec_wire::{LinkError, LinkStats};
 use parking_lot::Mutex;
 use prometheus::IntCounter;
 

@@ -7,7 +7,7 @@
 
 use std::num::NonZeroU32;
 
-use mosec_wire::AffinityKey;
+use mosec_link::AffinityKey;
 use siphasher::sip::SipHasher13;
 
 /// A candidate with fewer requests is never overloaded, because small numbers often differ much by chance.

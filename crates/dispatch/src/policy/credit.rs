@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mosec_wire::Window;
+use mosec_link::Window;
 
 /// Time that a free replica needs to get its next batch from the same process. It covers the wake-ups of an agent, a
 /// dispatcher and the worker, each about 0.1 ms on a busy machine.

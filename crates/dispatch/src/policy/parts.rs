@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
+use mosec_link::Part;
 use mosec_types::StageSpec;
 use mosec_types::spec::{Batching, Delivery};
-use mosec_wire::Part;
 use tokio::time::Instant;
 
 use super::batch::{self, Decision, Limits, QueueView};

@@ -14,8 +14,9 @@ pub(crate) mod tunnel_response;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mosec_types::{ErrorCode, NodeId, RequestId, Span, spec::RouteIndex};
-use mosec_wire::{AffinityKey, Payload};
+use mosec_link::{AffinityKey, Payload};
+use mosec_types::spec::RouteIndex;
+use mosec_types::{ErrorCode, NodeId, RequestId, Span};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 use tokio_util::io::InspectReader;
@@ -44,7 +45,7 @@ pub struct Request {
     pub deadline: Instant,
     /// When the request arrived in the queue of the stage. `max_wait` counts from here.
     pub arrived: Instant,
-    /// Headers of the client that stages of the route need, in the format of [`mosec_wire::Item::headers`].
+    /// Headers of the client that stages of the route need, in the format of [`mosec_link::Item::headers`].
     pub headers: Bytes,
     pub payload: Payload,
     /// Number of replicas of this stage that failed while they had the request.

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mosec_link::ItemResponse;
 use mosec_types::ErrorCode;
 use mosec_types::spec::Delivery;
-use mosec_wire::ItemResponse;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

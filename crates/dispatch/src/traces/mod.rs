@@ -4,10 +4,10 @@ mod timeline;
 
 use std::sync::Arc;
 
+use mosec_link::Payload;
 use mosec_telemetry::traces::{EndedSpan, KeyValue, OpenSpan};
 use mosec_types::spec::MAX_HEADER_BYTES;
 use mosec_types::{NodeId, PipelineSpec, SpanKind, StageIndex};
-use mosec_wire::Payload;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

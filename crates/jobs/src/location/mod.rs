@@ -89,7 +89,7 @@ impl fmt::Debug for Location {
 
 #[cfg(test)]
 mod tests {
-    use mosec_wire::http::Trust;
+    use mosec_tls::http::Trust;
     use proptest::prelude::*;
     use tokio_postgres::config::SslMode;
 

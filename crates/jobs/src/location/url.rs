@@ -5,7 +5,7 @@ use std::error::Error as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mosec_wire::http::Trust;
+use mosec_tls::http::Trust;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use rand::seq::SliceRandom as _;
 use tokio_postgres::Config;

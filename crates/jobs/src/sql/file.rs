@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use mosec_files::durable;
-use mosec_wire::system::host;
+use mosec_os::host;
 use parking_lot::Mutex;
 
 use crate::error::{Error, Result};

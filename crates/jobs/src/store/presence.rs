@@ -7,7 +7,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-use mosec_wire::system::host;
+use mosec_os::host;
 
 pub(super) struct Presence(File);
 

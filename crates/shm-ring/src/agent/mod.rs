@@ -18,23 +18,22 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
+pub use in_flight::{BatchResponse, ProtocolViolation, ResponseItem};
+use in_flight::{HeldPayloads, InFlightBatch};
+use mosec_os::doorbell::Doorbell;
+use mosec_os::{is_portable, memory};
 use mosec_types::Generation;
 use parking_lot::Mutex;
+pub use prepare::{ItemPayload, PreparedBatch, RequestItem};
 use rustc_hash::FxHashMap;
 
 use crate::arena::{Arena, ArenaFull};
-use crate::channel::control::{AgentMessage, ControlError, ControlSocket, WorkerMessage};
+use crate::channel::control::{AgentMessage, ControlError, ControlSocket, WorkerMessage, parse_message};
 use crate::channel::layout::{SharedRing, channel_bytes};
 use crate::channel::{PROTOCOL_VERSION, RING_SLOTS};
 use crate::descriptor::{Body, Descriptor, Words};
 use crate::ring::{Consumer, CorruptRing, PeerState, Producer};
 use crate::segment::{Segment, SegmentError};
-use crate::system::doorbell::Doorbell;
-use crate::system::{is_portable, memory};
-
-pub use in_flight::{BatchResponse, ProtocolViolation, ResponseItem};
-use in_flight::{HeldPayloads, InFlightBatch};
-pub use prepare::{ItemPayload, PreparedBatch, RequestItem};
 
 /// Options of a channel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -328,7 +327,7 @@ impl AgentChannel {
     /// Returns the next event of the worker if there is one. After `Disconnected`, always returns `Disconnected`.
     pub fn poll_event(&self) -> Result<Option<WorkerEvent>, ControlError> {
         match self.control.recv() {
-            Ok(datagram) => Ok(Some(match datagram.message()? {
+            Ok(datagram) => Ok(Some(match parse_message(&datagram)? {
                 WorkerMessage::WarmingUp => WorkerEvent::WarmingUp,
                 WorkerMessage::SplitsRequests => WorkerEvent::SplitsRequests,
                 WorkerMessage::Exception { text } => WorkerEvent::Exception { text },

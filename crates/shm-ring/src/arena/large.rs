@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+
+use mosec_os::memory::has_room;
 
 use super::buddy::{BuddyAllocator, MAX_BLOCK_BYTES, block_bytes, order_of};
 use super::{Arena, Extent, Inner, MAX_SEGMENTS, State};
 use crate::segment::Segment;
-use crate::system::memory::has_room;
 
 /// Payloads up to this size use ordinary blocks.
 pub(super) const THRESHOLD_BYTES: usize = mosec_types::spec::MAX_LINK_REQUEST_BYTES as usize;

@@ -18,19 +18,18 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+pub use extent::{Extent, Slice};
+use mosec_os::doorbell::Doorbell;
 use parking_lot::Mutex;
 
 use self::buddy::{BuddyAllocator, MAX_BLOCK_BYTES, MIN_BLOCK_BYTES, block_bytes, order_of};
 use crate::segment::{Segment, SegmentError, ShmConfig};
-use crate::system::doorbell::Doorbell;
-
-pub use extent::{Extent, Slice};
 
 /// Maximum number of segments, which limits the mappings of a worker. Each segment is twice as large as the last one,
 /// so an arena normally has far fewer.
 pub(crate) const MAX_SEGMENTS: usize = 256;
 // A worker reads the messages for all segments, and two others, only after its start.
-const _: () = assert!(MAX_SEGMENTS + 2 <= crate::system::socket::BUFFERED_MESSAGES);
+const _: () = assert!(MAX_SEGMENTS + 2 <= mosec_os::socket::BUFFERED_MESSAGES);
 /// Time without further attempts after a segment could not be created. Each attempt may use up the memory of the
 /// machine before it fails.
 const GROWTH_PAUSE: Duration = Duration::from_secs(1);

@@ -7,12 +7,11 @@
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 
+pub(crate) use mosec_os::socket::Datagram;
+use mosec_os::socket::{MAX_FDS, MAX_MESSAGE_BYTES, MessageSocket};
 use rustix::io::Errno;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-
-pub(crate) use crate::system::socket::Datagram;
-use crate::system::socket::{MAX_FDS, MAX_MESSAGE_BYTES, MessageSocket};
 
 /// Errors of the control socket.
 #[derive(Debug, thiserror::Error)]
@@ -111,10 +110,8 @@ pub(crate) enum WorkerMessage {
 #[derive(Debug)]
 pub(crate) struct ControlSocket(MessageSocket);
 
-impl Datagram {
-    pub(crate) fn message<M: DeserializeOwned>(&self) -> Result<M, ControlError> {
-        Ok(serde_json::from_slice(&self.bytes)?)
-    }
+pub(crate) fn parse_message<M: DeserializeOwned>(datagram: &Datagram) -> Result<M, ControlError> {
+    Ok(serde_json::from_slice(&datagram.bytes)?)
 }
 
 impl ControlSocket {
@@ -169,10 +166,10 @@ mod tests {
         agent.send(&segment, &[agent.fd()]).unwrap();
         agent.send(&AgentMessage::Stop, &[]).unwrap();
         let first = worker.recv().unwrap();
-        assert_eq!(first.message::<AgentMessage>().unwrap(), segment);
+        assert_eq!(parse_message::<AgentMessage>(&first).unwrap(), segment);
         assert_eq!(first.fds.len(), 1);
         assert_eq!(
-            worker.recv().unwrap().message::<AgentMessage>().unwrap(),
+            parse_message::<AgentMessage>(&worker.recv().unwrap()).unwrap(),
             AgentMessage::Stop
         );
     }
@@ -206,7 +203,7 @@ mod tests {
         worker.send(b"{\"type\":\"unknown\"}", &[]).unwrap();
         let datagram = agent.recv().unwrap();
         assert!(matches!(
-            datagram.message::<WorkerMessage>(),
+            parse_message::<WorkerMessage>(&datagram),
             Err(ControlError::InvalidMessage(_))
         ));
         let file = std::fs::File::open("/dev/null").unwrap();

@@ -14,15 +14,13 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU32, AtomicU64};
 
+use mosec_os::{is_portable, memory};
+pub use names::remove_stale_segments;
 use rustix::fs::{FallocateFlags, Mode};
 use rustix::io::Errno;
 use rustix::mm::{MapFlags, ProtFlags};
 use rustix::shm;
 use shared_memory::ShmemConf;
-
-use crate::system::{is_portable, memory};
-
-pub use names::remove_stale_segments;
 
 /// Space in `/dev/shm` that always remains for models. PyTorch, joblib and NCCL cannot use other memory.
 const MIN_FREE_BYTES: u64 = 4 << 30;

@@ -5,9 +5,8 @@ use std::io;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use mosec_os::{host, is_portable};
 use rustix::shm;
-
-use crate::system::{host, is_portable};
 
 pub(super) const SHM_DIR: &str = "/dev/shm";
 

@@ -7,18 +7,20 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
+use mosec_os::doorbell::Doorbell;
 use mosec_types::worker::trim_error;
 use parking_lot::Mutex;
 use rustix::process::getpid;
 
 use super::control_thread::{self, OnAgentExit, Shared};
 use super::{State, WorkerChannel};
-use crate::channel::control::{AgentMessage, ControlError, ControlSocket, HelloVersion, WorkerMessage};
+use crate::channel::control::{
+    AgentMessage, ControlError, ControlSocket, HelloVersion, WorkerMessage, parse_message,
+};
 use crate::channel::layout::{SharedRing, channel_bytes};
 use crate::channel::{PROTOCOL_VERSION, RING_SLOTS};
 use crate::ring::{Consumer, Producer};
 use crate::segment::{OutOfBounds, Segment, SegmentError};
-use crate::system::doorbell::Doorbell;
 
 /// Maximum size of a worker's specification. Real ones are much smaller.
 const MAX_SPEC_BYTES: u64 = 64 << 20;
@@ -70,7 +72,7 @@ impl WorkerChannel {
         on_agent_exit: OnAgentExit,
     ) -> Result<(Self, String), AttachError> {
         let datagram = control.recv()?;
-        let HelloVersion { version } = datagram.message()?;
+        let HelloVersion { version } = parse_message(&datagram)?;
         if version != PROTOCOL_VERSION {
             let error = AttachError::Version {
                 agent: version,
@@ -89,7 +91,7 @@ impl WorkerChannel {
             slots,
             spec_bytes,
             ..
-        } = datagram.message()?
+        } = parse_message(&datagram)?
         else {
             return Err(AttachError::Hello("unexpected kind"));
         };

@@ -7,14 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use mosec_os::doorbell::Doorbell;
 use parking_lot::{Condvar, Mutex};
 use rustix::process::{Signal, getpid};
 
 use crate::arena::MAX_SEGMENTS;
-use crate::channel::control::{AgentMessage, ControlError, ControlSocket, Datagram};
+use crate::channel::control::{AgentMessage, ControlError, ControlSocket, Datagram, parse_message};
 use crate::family::Family;
 use crate::segment::{Segment, SegmentError};
-use crate::system::doorbell::Doorbell;
 
 /// Maximum time for which a descriptor waits until its segment is mapped. The agent sends the segment before the
 /// descriptor, so only a very busy machine delays this. If this timeout expires, the worker fails.
@@ -101,7 +101,7 @@ impl Shared {
     }
 
     fn handle(&self, datagram: Datagram) -> Result<(), ThreadError> {
-        match datagram.message()? {
+        match parse_message(&datagram)? {
             AgentMessage::Stop => self.stop(),
             AgentMessage::Segment { index, bytes } => self.add_segment(index, bytes, datagram.fds)?,
             AgentMessage::Hello { .. } => return Err(ThreadError::UnexpectedMessage),

@@ -18,27 +18,26 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use mosec_types::Generation;
-use parking_lot::Mutex;
-use rustix::process::{Pid, getpid};
-
-use crate::channel::layout::SharedRing;
-use crate::descriptor::{Body, Descriptor, ItemEntry, Region};
-use crate::ring::{Consumer, CorruptRing, PeerState, Producer};
-use crate::segment::{OutOfBounds, Segment};
-use crate::system::doorbell::{Doorbell, WaitResult};
-
 pub use attach::AttachError;
 pub use control_thread::OnAgentExit;
 use control_thread::Shared;
 use item_table::ItemTable;
 pub use item_table::Watch;
+use mosec_os::doorbell::{Doorbell, WaitResult};
+use mosec_types::Generation;
+use parking_lot::Mutex;
 pub use pending::{Payload, PendingResponses, RespondError, Response};
 pub use respond::Progress;
 use running::RunningBatch;
+use rustix::process::{Pid, getpid};
 pub use skipped_items::SkippedItems;
 pub use view::View;
 use view::ViewedBatches;
+
+use crate::channel::layout::SharedRing;
+use crate::descriptor::{Body, Descriptor, ItemEntry, Region};
+use crate::ring::{Consumer, CorruptRing, PeerState, Producer};
+use crate::segment::{OutOfBounds, Segment};
 
 /// Errors after which the worker cannot use its channel any longer.
 #[derive(Debug, thiserror::Error)]

@@ -1,5 +1,6 @@
 //! Sets up logging with `tracing`.
 
+mod filter;
 pub(crate) mod format;
 pub(crate) mod pieces;
 pub(crate) mod throttle;
@@ -7,9 +8,6 @@ pub(crate) mod throttle;
 use std::io::IsTerminal as _;
 use std::sync::OnceLock;
 
-use mosec_types::units::parse_choice;
-use tracing_subscriber::EnvFilter;
-use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt;
 
 use crate::log::format::{JsonLines, TextLines};
@@ -36,30 +34,13 @@ pub fn logs_are_json() -> bool {
 /// `level` is debug, info, warning, error, or a filter such as `mosec=debug,quinn=warn`. Further calls in the
 /// same process have no effect.
 pub fn init_logging(level: &str, format: LogFormat) {
-    // Other names of levels are those of the filter, in any case.
-    let level = parse_choice(level, &[("warning", "warn")]).unwrap_or(level.trim());
-    // Hides most messages of libraries, because they do not help operators.
-    let filter = if level.contains(['=', ',']) {
-        EnvFilter::try_new(level)
-    } else {
-        // Other words name a module. If there is no such module, errors must still appear.
-        let errors = if level.parse::<LevelFilter>().is_ok() {
-            ""
-        } else {
-            "error,"
-        };
-        EnvFilter::try_new(format!(
-            "{errors}{level},openraft=off,sled=warn,quinn=warn,rustls=warn,h2=warn,hyper=warn,tonic=warn"
-        ))
-    }
-    .unwrap_or_else(|_| EnvFilter::new("info"));
     let is_terminal = std::io::stderr().is_terminal();
     // Respects `NO_COLOR` (https://no-color.org).
     let use_colors = is_terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     let builder = fmt()
         .with_writer(std::io::stderr)
         .with_ansi(use_colors)
-        .with_env_filter(filter);
+        .with_env_filter(filter::parse(level));
     let result = if *IS_JSON.get_or_init(|| format == LogFormat::Auto && !is_terminal) {
         builder.event_format(JsonLines).try_init()
     } else {

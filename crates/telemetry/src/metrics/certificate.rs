@@ -2,7 +2,7 @@
 
 use std::time::UNIX_EPOCH;
 
-use mosec_wire::tls::LiveIdentity;
+use mosec_tls::LiveIdentity;
 
 use crate::metrics::registry::{MetricsRegistry, saturating_i64};
 
@@ -31,7 +31,7 @@ pub(crate) fn describe_identity(metrics: &MetricsRegistry) -> prometheus::Result
 mod tests {
     use std::time::{Duration, SystemTime};
 
-    use mosec_wire::tls::{ClusterCa, Role, Validity};
+    use mosec_tls::{ClusterCa, Role, Validity};
 
     use super::*;
 

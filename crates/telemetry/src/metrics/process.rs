@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-use mosec_wire::system::host;
+use mosec_os::host;
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 use prometheus::{Counter, IntGauge, Opts};

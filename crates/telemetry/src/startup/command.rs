@@ -66,7 +66,7 @@ impl Program {
         };
         keep_files_private();
         init_logging(log_level(&args), LogFormat::default());
-        if mosec_wire::system::is_portable() {
+        if mosec_os::is_portable() {
             super::open_files::raise_open_file_limit();
         }
         if let Err(error) = survive_hangups() {

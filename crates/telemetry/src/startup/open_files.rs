@@ -1,6 +1,6 @@
 //! Raises the limit of open files.
 
-use mosec_wire::system::is_portable;
+use mosec_os::is_portable;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Maximum for the raised limit. Child processes inherit it, and some programs close every possible file when they start.

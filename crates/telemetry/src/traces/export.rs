@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::StatusCode;
-use mosec_wire::http::{Client, Trust};
+use mosec_tls::http::{Client, Trust};
 use opentelemetry_http::{Bytes, HttpClient, HttpError, Request, Response};
 use opentelemetry_otlp::{Protocol, WithExportConfig as _, WithHttpConfig as _};
 use opentelemetry_sdk::Resource;

@@ -98,7 +98,7 @@ fn describe_process() -> Resource {
     let pairs = attributes.split(',').filter_map(|pair| pair.split_once('='));
     Resource::builder_empty()
         .with_service_name("mosec")
-        .with_attributes(mosec_wire::system::host::short_name().map(|name| KeyValue::new("host.name", name)))
+        .with_attributes(mosec_os::host::short_name().map(|name| KeyValue::new("host.name", name)))
         .with_attributes(pairs.map(|(name, value)| KeyValue::new(decode(name), decode(value))))
         .with_attributes(variable("OTEL_SERVICE_NAME").map(|name| KeyValue::new("service.name", name)))
         .build()

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use hyper::header::CONTENT_TYPE;
 use hyper::{HeaderMap, Method, Request, Uri};
-use mosec_wire::http::Client;
+use mosec_tls::http::Client;
 
 pub(super) use self::samples::Sample;
 use self::samples::Samples;

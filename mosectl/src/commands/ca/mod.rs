@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use clap::Subcommand;
+use mosec_tls::{Claims, ClusterCa, LEAF_LIFETIME, PeerIdentity, Role, UnknownRole, Validity};
 use mosec_types::units::parse_choice;
 use mosec_types::{NodeId, Scope};
-use mosec_wire::tls::{Claims, ClusterCa, LEAF_LIFETIME, PeerIdentity, Role, UnknownRole, Validity};
 use serde_json::json;
 
 use crate::failure::{Failure, Result};

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use mosec_tls::{CONSOLE_ACCOUNT, ClusterCa};
 use mosec_types::text::list_some;
-use mosec_wire::tls::{CONSOLE_ACCOUNT, ClusterCa};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use mosec_api::{ClientConfig, ControlClient, JoinTarget, parse_address, port_of};
 use mosec_control_plane::Keyring;
 use mosec_files::text;
+use mosec_tls::{ClusterCa, Role};
 use mosec_types::NodeId;
-use mosec_wire::control::{ClientConfig, ControlClient, JoinTarget, parse_address, port_of};
-use mosec_wire::tls::{ClusterCa, Role};
 use serde_json::json;
 
 use super::systemd::{self, Host};
@@ -244,7 +244,7 @@ pub(super) async fn join(args: Join) -> Result {
     let path = dir.join(SETTINGS_FILE);
     ensure_not_joined(&path)?;
     let identity_dir = dir.join("identity");
-    let host = mosec_wire::system::host::short_name();
+    let host = mosec_os::host::short_name();
     let target = JoinTarget {
         dir: &identity_dir,
         control_plane: &args.existing.control_plane,

@@ -9,10 +9,10 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use mosec_api::proto;
 use mosec_control_plane::cli::parse_initial_member;
 use mosec_files::durable;
 use mosec_types::HistoryId;
-use mosec_wire::control::proto;
 use serde_json::json;
 
 use crate::connect::steps::repeat_until_done;

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
-use mosec_wire::tls::{ClusterCa, Role};
+use mosec_tls::{ClusterCa, Role};
 
 use super::{format_settings, write};
 use crate::failure::{Failure, Result};

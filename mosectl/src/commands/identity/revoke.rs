@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use anyhow::anyhow;
+use mosec_api::proto;
+use mosec_tls::PeerIdentity;
 use mosec_types::NodeId;
 use mosec_types::feature::Feature;
 use mosec_types::text::list_some;
-use mosec_wire::control::proto;
-use mosec_wire::tls::PeerIdentity;
 use serde_json::json;
 
 use crate::connect::{Connection, connect_for_write};

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use clap::Subcommand;
+use mosec_api::proto;
 use mosec_control_plane::Keyring;
 use mosec_types::{PipelineName, Scope, SecretName};
-use mosec_wire::control::proto;
 use serde_json::json;
 
 use super::rollout::restart_and_wait;

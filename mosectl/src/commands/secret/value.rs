@@ -7,9 +7,9 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
+use mosec_api::{MAX_SECRET_BYTES, SecretValue};
 use mosec_files::text;
 use mosec_types::SecretName;
-use mosec_wire::control::{MAX_SECRET_BYTES, SecretValue};
 
 use super::prompt;
 use crate::failure::{Failure, Result};

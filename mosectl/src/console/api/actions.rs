@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use mosec_api::ControlClient;
 use mosec_types::{PipelineName, Revision};
-use mosec_wire::control::ControlClient;
 use serde::Deserialize;
 
 use super::input::{parse_body, parse_name};

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::stream;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Frame;
-use mosec_wire::control::proto;
+use mosec_api::proto;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::timeout;

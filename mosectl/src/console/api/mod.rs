@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use hyper::body::Incoming;
 use hyper::{Method, Request, StatusCode};
+use mosec_tls::Role;
 use mosec_types::PipelineName;
-use mosec_wire::tls::Role;
 use serde::Serialize;
 use serde_json::json;
 

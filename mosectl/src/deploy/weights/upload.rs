@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
+use mosec_api::ControlClient;
 use mosec_bundle::weights::{ListedFile, PART_BYTES, Part, WeightsError};
 use mosec_bundle::{format_size, id_of};
 use mosec_types::BundleId;
-use mosec_wire::control::ControlClient;
 use tokio::task::JoinSet;
 
 use super::{Weights, show};

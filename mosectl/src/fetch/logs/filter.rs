@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use mosec_api::proto;
 use mosec_types::units::{parse_choice, parse_number, to_millis};
 use mosec_types::{NodeId, PipelineName, RequestId};
-use mosec_wire::control::proto;
 
 use crate::options::parse_timeout;
 use crate::report::logs::LogPositions;

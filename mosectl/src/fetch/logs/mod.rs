@@ -5,8 +5,8 @@ pub(crate) mod filter;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use mosec_wire::control::proto::logs_reply::Part;
-use mosec_wire::control::{ControlError, proto};
+use mosec_api::proto::logs_reply::Part;
+use mosec_api::{ControlError, proto};
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status, Streaming};
 

@@ -4,7 +4,7 @@ mod node;
 mod pipeline;
 mod spec;
 
-use mosec_wire::control::proto;
+use mosec_api::proto;
 
 pub(crate) use self::node::NodeDescription;
 pub(crate) use self::pipeline::PipelineDescription;

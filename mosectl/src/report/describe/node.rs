@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
+use mosec_api::{ConvertError, proto};
 use mosec_types::NodeId;
-use mosec_wire::control::{ConvertError, proto};
 use serde::Serialize;
 
 use super::latest_events;

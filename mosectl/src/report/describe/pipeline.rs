@@ -2,9 +2,9 @@
 
 use std::fmt::Write as _;
 
+use mosec_api::{ConvertError, proto};
 use mosec_types::topology::Deployment;
 use mosec_types::{PipelineName, PipelineSpec};
-use mosec_wire::control::{ConvertError, proto};
 use serde::Serialize;
 use serde_json::Value;
 

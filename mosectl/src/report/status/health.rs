@@ -195,7 +195,7 @@ mod tests {
         };
         check(unreachable, "node a is unreachable");
         let former = |it: &mut Report| {
-            let message = mosec_wire::control::proto::FormerHistory::default();
+            let message = mosec_api::proto::FormerHistory::default();
             it.former.push(FormerHistoryReport::from(message));
         };
         check(former, "former history");

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
+use mosec_api::proto;
 use mosec_types::PipelineSpec;
-use mosec_wire::control::proto;
 use serde::Serialize;
 
 use super::RevisionReport;

@@ -1,8 +1,8 @@
 //! The load of the last seconds in the status. Scripts parse this as JSON, so do not remove or rename fields.
 
+use mosec_api::proto;
 use mosec_types::recent::{ResponseRates, StageWork};
 use mosec_types::{PipelineSpec, StageSpec};
-use mosec_wire::control::proto;
 use serde::Serialize;
 
 use super::{ReplicaReport, RevisionReport, StageReport};

@@ -15,12 +15,12 @@ pub(crate) mod templates;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use mosec_api::{ConvertError, proto};
 use mosec_types::resources::{UnusableGpu, WHOLE_CPU};
 use mosec_types::topology::{
     Activity, Deployment, MAX_PAUSE, Node, NodeHealth, Phase, Placement, unreserved_gpu_users,
 };
 use mosec_types::{PipelineName, RolloutSpec, StageIndex, StageSpec, WorkerState, WorkerStatus};
-use mosec_wire::control::{ConvertError, proto};
 use serde::Serialize;
 
 use self::jobs::BacklogReport;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use comfy_table::Table;
+use mosec_api::proto;
 use mosec_types::topology::Activity;
-use mosec_wire::control::proto;
 use serde::Serialize;
 
 use super::RevisionReport;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use mosec_shm_ring::system::host;
+use mosec_os::host;
 
 use super::policy::Memory;
 use crate::host::cgroup::V2;

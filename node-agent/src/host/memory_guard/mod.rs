@@ -10,8 +10,8 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use mosec_os::host::{bytes_after, read_proc};
 use mosec_shm_ring::Family;
-use mosec_shm_ring::system::host::{bytes_after, read_proc};
 use mosec_types::{WorkerState, WorkerStatus};
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group};

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::time::{Duration, Instant};
 
+use mosec_api::proto;
 use mosec_types::{PipelineName, ReplicaId, RequestId, StageKey};
-use mosec_wire::control::proto;
 
 use super::line::LogLine;
 

@@ -1,4 +1,4 @@
-use mosec_wire::control::proto::OutputStream;
+use mosec_api::proto::OutputStream;
 use proptest::prelude::*;
 
 use super::*;

@@ -16,7 +16,7 @@ use hyper::header::{ACCEPT, HOST};
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use mosec_dispatch::{Payload, Tunnel, large};
-use mosec_shm_ring::system::{is_portable, open_without_links};
+use mosec_os::{is_portable, open_without_links};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
@@ -72,7 +72,7 @@ impl Address {
         }
         let socket = open_without_links(path)?;
         Ok(Self {
-            text: mosec_shm_ring::system::host::descriptor_path(&socket),
+            text: mosec_os::host::descriptor_path(&socket),
             _socket: Some(socket),
             queue,
         })

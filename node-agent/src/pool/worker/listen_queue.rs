@@ -4,7 +4,8 @@
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
@@ -37,7 +38,7 @@ impl ListenQueue {
                 ErrorKind::ConnectionRefused | ErrorKind::WouldBlock => refusal.into(),
                 _ => error,
             })?;
-        mosec_shm_ring::system::imitate_small_buffer(&stream)?;
+        mosec_os::imitate_small_buffer(&stream)?;
         *newest += 1;
         Ok((stream, Ticket(self.left.clone(), *newest)))
     }

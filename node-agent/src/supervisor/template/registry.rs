@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared, WeakShared, ready};
+use mosec_api::proto::TemplateStatus;
 use mosec_types::{StageKey, Topology};
-use mosec_wire::control::proto::TemplateStatus;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;

@@ -7,7 +7,7 @@ use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd as _, OwnedFd};
 
-use mosec_shm_ring::system::NO_SIGNAL;
+use mosec_os::NO_SIGNAL;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, sendmsg};
 use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};

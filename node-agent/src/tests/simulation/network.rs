@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use mosec_dispatch::Connect;
+use mosec_link::LinkError;
+use mosec_link::frame::Frame;
+use mosec_link::transport::{Connection, FrameReceiver, FrameSender, in_memory};
 use mosec_types::topology::Node;
-use mosec_wire::LinkError;
-use mosec_wire::link::frame::Frame;
-use mosec_wire::link::transport::{Connection, FrameReceiver, FrameSender, in_memory};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;

@@ -8,13 +8,13 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use mosec_api::{Call as _, Service, proto, with_cause};
 use mosec_telemetry::now_unix_ms;
+use mosec_tls::{Authorities, CONSOLE_ACCOUNT, ClusterCa, Fingerprint, Identity, Role};
 use mosec_types::RotationStep;
 use mosec_types::feature::Feature;
 use mosec_types::text::with_causes;
 use mosec_types::topology::NodeHealth;
-use mosec_wire::control::{Call as _, Service, proto, with_cause};
-use mosec_wire::tls::{Authorities, CONSOLE_ACCOUNT, ClusterCa, Fingerprint, Identity, Role};
 use tonic::{Request, Response, Status};
 
 use self::policy::{Goal, Next, Process};

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+use mosec_api::UNLIMITED_USES;
+use mosec_tls::{PeerIdentity, Role};
 use mosec_types::{NodeId, Scope};
-use mosec_wire::control::UNLIMITED_USES;
-use mosec_wire::tls::{PeerIdentity, Role};
 use serde::{Deserialize, Serialize};
 
 use super::audit::Origin;

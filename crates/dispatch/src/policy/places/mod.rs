@@ -14,7 +14,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use mosec_wire::{Demand, Room};
+use mosec_link::{Demand, Room};
 use tokio::time::Instant;
 
 /// Maximum number of upstreams that get reports of free places without waiting for one.

@@ -4,7 +4,7 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use mosec_wire::AffinityKey;
+use mosec_link::AffinityKey;
 use tokio::time::Instant;
 
 use super::lane::Lane;

@@ -29,7 +29,7 @@ impl<T: Queued> Queue<T> {
             || self.has_gathered_calls()
     }
 
-    /// As in [`Demand::group`](mosec_wire::Demand::group). It is `None` if the length of the queue overstates its requests.
+    /// As in [`Demand::group`](mosec_link::Demand::group). It is `None` if the length of the queue overstates its requests.
     pub(crate) fn group(&self) -> Option<NonZeroU32> {
         let hash = |lane: &Lane<T>| {
             let key = lane.source.key.map_or(0, NonZeroU32::get);

@@ -9,7 +9,7 @@ pub(crate) mod rooms;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use mosec_wire::{AffinityKey, Window};
+use mosec_link::{AffinityKey, Window};
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 

@@ -1,7 +1,7 @@
 //! Hot path. Picks the target of a part, and counts parts against credits.
 
+use mosec_link::Offer;
 use mosec_types::StageKey;
-use mosec_wire::Offer;
 
 use super::{Entry, Rank, TargetId, Targets};
 use crate::policy::affinity;

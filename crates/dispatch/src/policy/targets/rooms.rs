@@ -7,8 +7,8 @@ use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use mosec_link::{Demand, Room};
 use mosec_types::StageIndex;
-use mosec_wire::{Demand, Room};
 use tokio::time::Instant;
 
 use super::{Entry, TargetId, Targets};

@@ -4,10 +4,11 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::time::Duration;
 
+use mosec_link::Window;
 use mosec_types::spec::Batching;
-use mosec_wire::Window;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _, seq::SliceRandom as _};
+use rand::seq::SliceRandom as _;
+use rand::{Rng as _, SeedableRng as _};
 use tokio::time::Instant;
 
 use super::{TargetId, Targets};

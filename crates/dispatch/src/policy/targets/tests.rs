@@ -1,7 +1,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use mosec_wire::{Demand, Room};
+use mosec_link::{Demand, Room};
 use proptest::prelude::*;
 
 use super::rooms::Need;
@@ -147,7 +147,7 @@ fn an_inviting_target_gets_one_batch_before_the_local_one() {
 fn an_inviting_target_gets_one_part_before_the_local_one() {
     let mut targets = Targets::new(4);
     let offering = Window {
-        offer: Some(mosec_wire::Offer::Open),
+        offer: Some(mosec_link::Offer::Open),
         ..window(1, 2)
     };
     targets.set(A, (), true, offering);
@@ -166,7 +166,7 @@ fn an_inviting_target_gets_one_part_before_the_local_one() {
 fn a_throttled_upstream_completes_the_batch_of_another_but_begins_none() {
     let mut targets = Targets::new(4);
     let shared = Window {
-        offer: Some(mosec_wire::Offer::Open),
+        offer: Some(mosec_link::Offer::Open),
         is_shared: true,
         ..window(4, 4)
     };

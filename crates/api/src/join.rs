@@ -1,0 +1,286 @@
+//! Joins a cluster: exchanges a join token for a certificate when a process starts for the first time.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use mosec_tls::{Authorities, Identity, JoinToken, PendingKey, Role, TlsError};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Code, Request, Status};
+
+use super::client::with_cause;
+use super::endpoint::{EndpointError, joining_channel};
+use super::proto;
+use super::proto::control_plane_client::ControlPlaneClient;
+
+/// Time limit for one attempt at one member. The member may first have to record the use of the token in the Raft log
+/// and to find another member that has the CA key.
+pub const JOIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for all attempts. Processes may start before the control plane is available.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// Pause after all members were tried.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// Describes the process or user that needs a certificate, and the control plane that issues it.
+#[derive(Debug, Clone)]
+pub struct JoinTarget<'a> {
+    /// Directory of the certificate and key.
+    pub dir: &'a Path,
+    /// Addresses (`host:port`) of control-plane members.
+    pub control_plane: &'a [String],
+    /// Roles that the certificate may have.
+    pub roles: &'a [Role],
+    /// Requested name. If `None`, the certificate has the name in the token.
+    pub name: Option<&'a str>,
+    /// Name to use if neither `name` nor the token contains one.
+    pub fallback_name: Option<&'a str>,
+}
+
+/// Error when loading or requesting a certificate.
+#[derive(Debug, thiserror::Error)]
+pub enum JoinError {
+    #[error("{} contains no certificate: pass a join token to get one", .0.display())]
+    NoToken(PathBuf),
+    #[error("the certificate in {} has expired: pass a new join token to replace it", .0.display())]
+    Expired(PathBuf),
+    #[error("cannot use the certificate in {}", dir.display())]
+    Unusable { dir: PathBuf, source: TlsError },
+    #[error("the control plane rejected the request: {0}")]
+    Rejected(String),
+    /// No member responded.
+    #[error("the control plane is unavailable ({attempts} attempts at {endpoints}): {reason}")]
+    Unavailable {
+        endpoints: String,
+        attempts: u32,
+        reason: String,
+    },
+    /// Members responded, but none could issue a certificate.
+    #[error("the control plane issued no certificate within {timeout:?} ({attempts} attempts): {reason}")]
+    NotIssued {
+        timeout: Duration,
+        attempts: u32,
+        reason: String,
+    },
+    #[error("the control plane's certificate authority does not match the token")]
+    CaMismatch,
+    #[error(transparent)]
+    Endpoint(#[from] EndpointError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+}
+
+/// Loads the identity in the target's directory. If it does not exist or has expired, exchanges `token` for a
+/// new one and saves it.
+///
+/// `token` is a join token, or `@` and the path of a file that contains one. It is only read if it is needed.
+///
+/// The private key is generated here and never sent. It is saved before the token is used, so that an interrupted
+/// start can be repeated: the control plane accepts a used token again if the key is the same.
+pub async fn load_or_join(target: &JoinTarget<'_>, token: Option<&str>) -> Result<Identity, JoinError> {
+    load_or_join_with_progress(target, token, &mut |_| {}).await
+}
+
+/// Like [`load_or_join`], but calls `report_progress` with messages for the user: first the addresses of the members,
+/// and after each failed attempt the reason.
+pub async fn load_or_join_with_progress(
+    target: &JoinTarget<'_>,
+    token: Option<&str>,
+    report_progress: &mut (dyn FnMut(&str) + Send),
+) -> Result<Identity, JoinError> {
+    let JoinTarget { dir, roles, .. } = *target;
+    if Identity::exists_in(dir) {
+        let identity = load(dir, roles)?;
+        if SystemTime::now() < identity.validity().not_after {
+            return Ok(identity);
+        }
+        if token.is_none() {
+            return Err(JoinError::Expired(dir.to_owned()));
+        }
+        tracing::warn!(identity = %identity.peer(), "the certificate has expired; joining again with the token");
+    }
+    let token = token.ok_or_else(|| JoinError::NoToken(dir.to_owned()))?;
+    let token = &JoinToken::from_argument(token)?;
+    let key = PendingKey::load_or_create(dir)?;
+    let issued = join(target, token, &key, report_progress).await?;
+    if !Authorities::from_pem(&issued.ca_pem)?.contains(Some(token.fingerprint())) {
+        return Err(JoinError::CaMismatch);
+    }
+    let identity = key.into_identity(&issued.ca_pem, &issued.cert_pem)?;
+    identity.save(dir)?;
+    tracing::info!(identity = %identity.peer(), dir = %dir.display(), "joined the cluster");
+    Ok(identity)
+}
+
+fn load(dir: &Path, roles: &[Role]) -> Result<Identity, JoinError> {
+    let unusable = |source| JoinError::Unusable {
+        dir: dir.to_owned(),
+        source,
+    };
+    let identity = Identity::load(dir).map_err(unusable)?;
+    match roles {
+        _ if roles.contains(&identity.role()) => Ok(identity),
+        [only] => Identity::load_as(dir, *only).map_err(unusable),
+        _ => Err(unusable(TlsError::Role {
+            path: dir.to_owned(),
+            found: identity.role().name(),
+            expected: "a different one",
+        })),
+    }
+}
+
+/// Requests a certificate from the members in turn until one issues it or the time limit expires.
+async fn join(
+    target: &JoinTarget<'_>,
+    token: &JoinToken,
+    key: &PendingKey,
+    report_progress: &mut (dyn FnMut(&str) + Send),
+) -> Result<proto::Certified, JoinError> {
+    let request = proto::JoinRequest {
+        token: token.id().to_owned(),
+        secret: token.secret(),
+        roles: target.roles.iter().map(|role| role.name().to_owned()).collect(),
+        name: target.name.unwrap_or_default().to_owned(),
+        signing_request: key.request()?,
+        fallback_name: target.fallback_name.unwrap_or_default().to_owned(),
+    };
+    if target.control_plane.is_empty() {
+        return Err(EndpointError::NoAddress.into());
+    }
+    let endpoints = target.control_plane.join(", ");
+    report_progress(&format!("requesting a certificate from {endpoints}"));
+    let deadline = Instant::now() + JOIN_TIMEOUT;
+    let mut attempts = FailedAttempts::default();
+    loop {
+        for address in target.control_plane {
+            // Each attempt uses its own channel, which verifies the server's CA before it sends the token.
+            let mut client = ControlPlaneClient::new(joining_channel(address, token.fingerprint())?);
+            let result = timeout(JOIN_ATTEMPT_TIMEOUT, client.join(Request::new(request.clone()))).await;
+            let (status, is_response) = match result {
+                Ok(Ok(issued)) => return Ok(issued.into_inner()),
+                // If the connection failed, the status has that error as its source.
+                Ok(Err(status)) => {
+                    let is_response = std::error::Error::source(&status).is_none();
+                    (with_cause(status), is_response)
+                }
+                Err(_) => {
+                    let problem = format!("no response within {JOIN_ATTEMPT_TIMEOUT:?}");
+                    (Status::deadline_exceeded(problem), false)
+                }
+            };
+            if !is_transient(status.code()) {
+                return Err(JoinError::Rejected(status.message().to_owned()));
+            }
+            if attempts.record(address, is_response, status.message()) {
+                tracing::warn!(
+                    address,
+                    error = status.message(),
+                    "cannot join the cluster; trying again"
+                );
+            }
+            report_progress(&format!(
+                "no certificate yet, trying for up to {JOIN_TIMEOUT:?}: {}",
+                attempts.reasons()
+            ));
+            if Instant::now() >= deadline {
+                return Err(attempts.into_error(endpoints));
+            }
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Results of the failed attempts to join.
+#[derive(Debug, Default)]
+struct FailedAttempts {
+    count: u32,
+    /// The last result for each address: whether a member responded, and the message.
+    last: BTreeMap<String, (bool, String)>,
+}
+
+impl FailedAttempts {
+    /// Records a failed attempt. `is_response` is true if a member responded, and false if the connection failed.
+    /// Returns whether the problem differs from the last one at this address.
+    fn record(&mut self, address: &str, is_response: bool, problem: &str) -> bool {
+        self.count += 1;
+        self.last
+            .insert(address.to_owned(), (is_response, problem.to_owned()))
+            .is_none_or(|(_, last)| last != problem)
+    }
+
+    /// Returns the responses of members, followed by connection failures. Responses come first because they
+    /// explain more.
+    fn reasons(&self) -> String {
+        let describe = |responses: bool| {
+            let results = self.last.iter();
+            let results = results.filter(move |(_, (is_response, _))| *is_response == responses);
+            results.map(move |(address, (_, problem))| match responses {
+                true => format!("{address} responded: {problem}"),
+                false => format!("{address}: {problem}"),
+            })
+        };
+        let reasons: Vec<_> = describe(true).chain(describe(false)).collect();
+        reasons.join("; ")
+    }
+
+    fn into_error(self, endpoints: String) -> JoinError {
+        let (attempts, reason) = (self.count, self.reasons());
+        if self.last.values().any(|(is_response, _)| *is_response) {
+            JoinError::NotIssued {
+                timeout: JOIN_TIMEOUT,
+                attempts,
+                reason,
+            }
+        } else {
+            JoinError::Unavailable {
+                endpoints,
+                attempts,
+                reason,
+            }
+        }
+    }
+}
+
+/// Returns whether a later attempt may succeed after an error with this code.
+fn is_transient(code: Code) -> bool {
+    matches!(
+        code,
+        Code::Unavailable
+            | Code::DeadlineExceeded
+            | Code::Unknown
+            | Code::Cancelled
+            | Code::ResourceExhausted
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn responses_come_before_connection_failures() {
+        let mut attempts = FailedAttempts::default();
+        assert!(attempts.record("a:1", false, "connection refused"));
+        assert!(attempts.record("b:1", true, "no leader is known"));
+        assert!(!attempts.record("a:1", false, "connection refused"));
+        assert_eq!(
+            attempts.reasons(),
+            "b:1 responded: no leader is known; a:1: connection refused"
+        );
+        assert_eq!(
+            attempts.into_error("a:1, b:1".into()).to_string(),
+            "the control plane issued no certificate within 60s (3 attempts): b:1 responded: no leader is known; a:1: connection refused"
+        );
+    }
+
+    #[test]
+    fn only_connection_failures_mean_that_the_control_plane_is_unavailable() {
+        let mut attempts = FailedAttempts::default();
+        // Only the last result of each address counts.
+        attempts.record("a:1", true, "no leader is known");
+        assert!(attempts.record("a:1", false, "connection refused"));
+        assert_eq!(
+            attempts.into_error("a:1".into()).to_string(),
+            "the control plane is unavailable (2 attempts at a:1): a:1: connection refused"
+        );
+    }
+}

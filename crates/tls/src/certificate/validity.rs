@@ -1,0 +1,137 @@
+//! Validity periods of certificates, and when to renew them.
+
+use std::time::{Duration, SystemTime};
+
+use rustls_pki_types::CertificateDer;
+use x509_parser::prelude::{FromDer as _, X509Certificate};
+
+use crate::TlsError;
+
+/// Certificates become valid some time before they are issued, so that hosts whose clocks are behind accept them. That
+/// time is the certificate's lifetime divided by this number.
+const BACKDATING_DIVISOR: u32 = 10;
+/// Maximum time that a certificate is valid before it is issued. Hosts whose clocks are further behind reject new
+/// certificates.
+const MAX_BACKDATING: Duration = Duration::from_secs(24 * 60 * 60);
+/// Maximum random delay of a renewal, as a share of the lifetime. Because of this delay, processes that started
+/// together do not renew their certificates together.
+const MAX_JITTER: f64 = 0.05;
+/// Maximum time between checks of the clock, because the clock may be changed or the host suspended.
+const MAX_SLEEP: Duration = Duration::from_secs(60 * 60);
+
+/// Validity period of a certificate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Validity {
+    pub not_before: SystemTime,
+    pub not_after: SystemTime,
+}
+
+/// Time to renew a certificate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Renewal {
+    /// Do not renew it yet. Check again after this time.
+    Later(Duration),
+    /// Renew it now.
+    Now,
+    /// The certificate has expired and can no longer be renewed.
+    Expired,
+}
+
+/// Returns the milliseconds since 1970, or zero for an earlier time.
+pub fn to_unix_ms(time: SystemTime) -> u64 {
+    mosec_types::units::to_millis(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
+}
+
+impl Validity {
+    /// Returns the validity period of a certificate that is issued `now` for `lifetime`.
+    pub fn issued_at(now: SystemTime, lifetime: Duration) -> Self {
+        Self {
+            not_before: now - (lifetime / BACKDATING_DIVISOR).min(MAX_BACKDATING),
+            not_after: now + lifetime,
+        }
+    }
+
+    /// Reads the validity period of a certificate.
+    pub fn from_certificate(certificate: &CertificateDer<'_>) -> Result<Self, TlsError> {
+        let (_, parsed) = X509Certificate::from_der(certificate)
+            .map_err(|error| TlsError::invalid("certificate", error))?;
+        let validity = parsed.validity();
+        let time = |timestamp: i64| {
+            let since = Duration::from_secs(timestamp.unsigned_abs());
+            let time = if timestamp < 0 {
+                SystemTime::UNIX_EPOCH.checked_sub(since)
+            } else {
+                SystemTime::UNIX_EPOCH.checked_add(since)
+            };
+            time.ok_or_else(|| TlsError::invalid("certificate", "its dates are out of range"))
+        };
+        Ok(Self {
+            not_before: time(validity.not_before.timestamp())?,
+            not_after: time(validity.not_after.timestamp())?,
+        })
+    }
+
+    pub fn lifetime(&self) -> Duration {
+        self.not_after.duration_since(self.not_before).unwrap_or_default()
+    }
+
+    /// Returns when to renew the certificate: after two thirds of its lifetime.
+    ///
+    /// `jitter`, a random number from 0 to 1, adds a small delay.
+    pub fn renewal(&self, now: SystemTime, jitter: f64) -> Renewal {
+        if now >= self.not_after {
+            return Renewal::Expired;
+        }
+        let lifetime = self.lifetime();
+        let delay = lifetime.mul_f64(MAX_JITTER * jitter.clamp(0.0, 1.0));
+        let due = self.not_before + lifetime * 2 / 3 + delay;
+        match due.duration_since(now) {
+            Ok(left) if !left.is_zero() => Renewal::Later(left.min(MAX_SLEEP)),
+            _ => Renewal::Now,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY: u64 = 24 * 60 * 60;
+
+    #[test]
+    fn certificates_are_renewed_after_two_thirds_of_their_lifetime() {
+        let start = SystemTime::UNIX_EPOCH + Duration::from_secs(20_000 * DAY);
+        let validity = Validity {
+            not_before: start,
+            not_after: start + Duration::from_secs(90 * DAY),
+        };
+        let after = |days: u64| validity.renewal(start + Duration::from_secs(days * DAY), 0.0);
+        // The clock is checked at least every hour.
+        assert_eq!(after(0), Renewal::Later(MAX_SLEEP));
+        assert_eq!(after(59), Renewal::Later(MAX_SLEEP));
+        assert_eq!(after(60), Renewal::Now);
+        assert_eq!(after(89), Renewal::Now);
+        assert_eq!(after(90), Renewal::Expired);
+        let almost = start + Duration::from_secs(60 * DAY - 30);
+        assert_eq!(
+            validity.renewal(almost, 0.0),
+            Renewal::Later(Duration::from_secs(30))
+        );
+        let late = start + Duration::from_secs(60 * DAY);
+        assert_eq!(validity.renewal(late, 1.0), Renewal::Later(MAX_SLEEP));
+        assert_eq!(
+            validity.renewal(start + Duration::from_secs(65 * DAY), 1.0),
+            Renewal::Now
+        );
+    }
+
+    #[test]
+    fn certificates_are_valid_before_they_are_issued() {
+        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
+        let short = Validity::issued_at(now, Duration::from_secs(30));
+        assert_eq!(short.lifetime(), Duration::from_secs(33));
+        assert!(matches!(short.renewal(now, 0.0), Renewal::Later(left) if left == Duration::from_secs(19)));
+        let long = Validity::issued_at(now, Duration::from_secs(365 * DAY));
+        assert_eq!(long.lifetime(), Duration::from_secs(366 * DAY));
+    }
+}
