@@ -25,6 +25,7 @@ pub mod config;
 #[cfg(test)]
 mod fixtures;
 mod keyring;
+mod leader;
 mod metrics;
 mod old_names;
 pub mod planner;

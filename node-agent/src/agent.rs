@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_api::PeerExchange;
-use mosec_api::proto::TemplateStatus;
 use mosec_dispatch::Registry;
 use mosec_link::transport::Arenas;
 use mosec_shm_ring::{Arena, ArenaStats, SegmentError};
@@ -14,6 +13,7 @@ use mosec_telemetry::{MetricsRegistry, raise_open_file_limit};
 use mosec_types::load::LoadReport;
 use mosec_types::peers::Peers;
 use mosec_types::recent::Recent;
+use mosec_types::worker::TemplateStatus;
 use mosec_types::{PipelineSpec, StageKey, WorkerStatus};
 use parking_lot::RwLock;
 use tokio::sync::watch;

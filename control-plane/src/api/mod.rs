@@ -38,11 +38,11 @@ use crate::access::cert_issuer::CertificateIssuer;
 use crate::access::revocation::Revocations;
 use crate::bundles::Bundles;
 use crate::keyring::Keyring;
+use crate::leader::SharedLeaderState;
 use crate::metrics::Metrics;
 use crate::raft::handle::RaftHandle;
 use crate::raft::members::MembershipChanger;
 use crate::raft::transport::network::Network;
-use crate::reconcile::SharedLeaderState;
 use crate::state::{Model, Origin};
 
 /// State shared by all API calls. Cheap to clone.

@@ -11,13 +11,13 @@ use prometheus::IntCounter;
 use tokio_util::sync::CancellationToken;
 
 use super::pipelines::PipelineStats;
+use crate::leader::SharedLeaderState;
 use crate::metrics::Metrics;
 use crate::metrics::cluster_stats::{ActiveRollouts, ClusterStats};
 use crate::metrics::health::Health;
 use crate::raft::handle::RaftHandle;
 use crate::raft::store::log_store::LogStore;
 use crate::raft::{MemberId, StorageError};
-use crate::reconcile::SharedLeaderState;
 use crate::state::Model;
 
 /// Interval for updating metrics that no event updates.

@@ -9,8 +9,9 @@ use openraft::error::{CheckIsLeaderError, ClientWriteError, ForwardToLeader, Raf
 use openraft::{BasicNode, ChangeMembers, ServerState};
 use tokio::sync::{Mutex as AsyncMutex, watch};
 
-use super::{LogId, MAX_ENTRY_BYTES, MemberId, Raft, codec};
+use super::{LogId, MemberId, Raft, codec};
 use crate::raft::peers::Peers;
+use crate::state::limits::MAX_ENTRY_BYTES;
 use crate::state::{Command, Format, Model, Proposal, Reply};
 
 /// Maximum number of bytes that a log entry adds to its proposal, for example for the log id.

@@ -103,7 +103,7 @@ impl LeaderContact {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::log_id;
+    use crate::raft::log_id;
 
     #[tokio::test]
     async fn the_rejection_with_the_highest_priority_counts() {

@@ -51,5 +51,8 @@ pub fn format_of(entry: &openraft::Entry<TypeConfig>) -> Format {
     }
 }
 
-/// Maximum size of a log entry. sled rewrites up to 16 entries together, and heartbeats wait for the write.
-pub const MAX_ENTRY_BYTES: usize = 64 * 1024;
+/// Returns the id of an entry that member 1 has written in term 1.
+#[cfg(test)]
+pub(crate) fn log_id(index: u64) -> LogId {
+    LogId::new(openraft::CommittedLeaderId::new(1, 1), index)
+}

@@ -1,12 +1,11 @@
-//! The leader's control loop: compares the state with the nodes' reports, and proposes the necessary changes.
+//! Compares the state with the nodes' reports, and decides on the necessary changes.
 //!
 //! [`LeaderState`] is the leader's memory, and collects the decisions of the other modules. It exists while this
-//! member leads, and is shared with the API. `reconciler` proposes the decisions.
+//! member leads.
 
 pub(crate) mod health;
 mod key_shares;
 pub mod placement;
-pub(crate) mod reconciler;
 pub mod retire;
 pub mod rollout;
 pub(crate) mod scaling;
@@ -14,17 +13,13 @@ pub mod view;
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use mosec_api::proto::AuthorityReport;
 use mosec_types::feature::{Feature, Features};
 use mosec_types::load::LoadReport;
 use mosec_types::reach::Transport;
 use mosec_types::traffic::Counts;
 use mosec_types::{HistoryId, Incarnation, NodeId, Revision, StageKey, Unreachable, WorkerStatus};
-use parking_lot::Mutex;
-use tokio::sync::Notify;
 
 use self::placement::PlacementTracker;
 use self::retire::RetirementTracker;
@@ -103,7 +98,7 @@ impl LeaderState {
 
     /// Returns the commands to propose now. Node changes come first, because placements depend on them, and
     /// phases depend on placements.
-    fn decide(&mut self, model: &Model, now: Instant) -> Vec<Command> {
+    pub fn decide(&mut self, model: &Model, now: Instant) -> Vec<Command> {
         if self.adopting {
             return Vec::new();
         }
@@ -178,6 +173,74 @@ impl LeaderState {
         }
     }
 
+    /// Stops or resumes all decisions, for the adoption of revisions of a former history.
+    pub fn set_adopting(&mut self, adopting: bool) {
+        self.adopting = adopting;
+    }
+
+    /// Records a gateway's report. Returns whether it may change what [`Self::decide`] returns.
+    pub fn record_gateway_report(&mut self, model: &Model, report: GatewayReport, now: Instant) -> bool {
+        let GatewayReport { run, name, .. } = report;
+        let has_other_links = self.record_links(
+            model,
+            Upstream::Gateway(&name),
+            report.linked,
+            &report.unreachable,
+            now,
+        );
+        if report.is_shutting_down {
+            self.leases.links.remove_gateway(&name);
+            self.gateways.remove_run(&name, &run);
+        } else if let Some(build) = &report.build {
+            self.gateways
+                .record_report(&name, &run, build, report.missing_features, now);
+            self.gateways.set_metrics(&name, report.metrics);
+        }
+        self.traffic.record_report(&run, report.counts, now);
+        let load = report.load.filter(|_| !report.is_shutting_down);
+        let holds_requests = load
+            .iter()
+            .flat_map(|load| load.pipelines.values())
+            .any(|used| used.held > 0);
+        self.loads.record_gateway(&run, load, now);
+        let reporter = format!("gateway/{name}");
+        self.unreachable
+            .record_report(&run, &reporter, report.unreachable, now);
+        holds_requests || has_other_links || self.scaler.awaits_gateways()
+    }
+
+    /// Renews a node's lease, and records its reports.
+    pub(crate) fn record_heartbeat(
+        &mut self,
+        model: &Model,
+        node: &NodeId,
+        heartbeat: Heartbeat,
+        now: Instant,
+    ) -> Result<Renewal, LeaseError> {
+        let has_changed = self.leases.renew(
+            model.nodes.get(node),
+            heartbeat.incarnation,
+            heartbeat.workers,
+            now,
+        )?;
+        self.leases.set_settings(node, heartbeat.settings);
+        let has_other_links = self.record_links(
+            model,
+            Upstream::Agent(node),
+            heartbeat.linked,
+            &heartbeat.unreachable,
+            now,
+        );
+        let from = format!("agent/{node}");
+        self.unreachable
+            .record_report(&from, &from, heartbeat.unreachable, now);
+        self.loads.record_agent(node, heartbeat.load, now);
+        Ok(Renewal {
+            stages_to_prepare: self.scaler.stages_to_prepare(node),
+            needs_decision: has_changed || has_other_links,
+        })
+    }
+
     /// Records the links of a gateway or agent. Returns whether its open ones have changed.
     fn record_links(
         &mut self,
@@ -197,6 +260,11 @@ impl LeaderState {
         };
         let failing = unreachable.iter().filter_map(running_agent).collect();
         self.leases.links.record(from, linked, failing, now)
+    }
+
+    /// Returns the term of Raft in which this member leads.
+    pub fn term(&self) -> u64 {
+        self.term
     }
 
     /// Returns when this member became the leader.
@@ -274,131 +342,18 @@ pub(crate) struct Heartbeat {
     pub(crate) load: LoadReport,
 }
 
-/// The leader's memory, shared between the control loop and the API.
-#[derive(Default)]
-pub struct SharedLeaderState {
-    leader_state: Mutex<Option<LeaderState>>,
-    wake: Notify,
-    /// Number of leases that expired while this process led.
-    expired_leases: AtomicU64,
-    /// Number of times that this process became leader.
-    leaderships: AtomicU64,
+/// The result of a [`Heartbeat`].
+pub(crate) struct Renewal {
+    pub(crate) stages_to_prepare: Vec<StageKey>,
+    /// Whether the report may change what [`LeaderState::decide`] returns.
+    pub(crate) needs_decision: bool,
 }
 
-impl SharedLeaderState {
-    /// Calls `read` with the leader's memory. Returns `None` if this member is not the leader.
-    pub fn read<T>(&self, read: impl FnOnce(&LeaderState) -> T) -> Option<T> {
-        self.leader_state.lock().as_ref().map(read)
-    }
-
-    /// Calls `change` with the leader's memory. Returns `None` if this member is not the leader.
-    pub fn modify<T>(&self, change: impl FnOnce(&mut LeaderState) -> T) -> Option<T> {
-        self.leader_state.lock().as_mut().map(change)
-    }
-
-    /// Pauses the control loop until the returned guard is dropped.
-    pub fn pause_for_adoption(&self) -> AdoptionGuard<'_> {
-        self.modify(|leader_state| leader_state.adopting = true);
-        AdoptionGuard(self)
-    }
-
-    /// Returns how many leases expired while this member led.
-    pub fn expired_leases(&self) -> u64 {
-        self.expired_leases.load(Ordering::Relaxed)
-    }
-
-    /// Returns how many times this member became the leader.
-    pub fn leaderships(&self) -> u64 {
-        self.leaderships.load(Ordering::Relaxed)
-    }
-
-    /// Records a gateway's report. Returns false if this member does not lead.
-    pub fn record_gateway_report(&self, model: &Model, report: GatewayReport) -> bool {
-        let mut leader_state = self.leader_state.lock();
-        let Some(leader_state) = leader_state.as_mut() else {
-            return false;
-        };
-        let now = Instant::now();
-        let GatewayReport { run, name, .. } = report;
-        let has_other_links = leader_state.record_links(
-            model,
-            Upstream::Gateway(&name),
-            report.linked,
-            &report.unreachable,
-            now,
-        );
-        if report.is_shutting_down {
-            leader_state.leases.links.remove_gateway(&name);
-            leader_state.gateways.remove_run(&name, &run);
-        } else if let Some(build) = &report.build {
-            leader_state
-                .gateways
-                .record_report(&name, &run, build, report.missing_features, now);
-            leader_state.gateways.set_metrics(&name, report.metrics);
-        }
-        leader_state.traffic.record_report(&run, report.counts, now);
-        let load = report.load.filter(|_| !report.is_shutting_down);
-        let holds_requests = load
-            .iter()
-            .flat_map(|load| load.pipelines.values())
-            .any(|used| used.held > 0);
-        leader_state.loads.record_gateway(&run, load, now);
-        if holds_requests || has_other_links || leader_state.scaler.awaits_gateways() {
-            self.wake.notify_one();
-        }
-        let reporter = format!("gateway/{name}");
-        leader_state
-            .unreachable
-            .record_report(&run, &reporter, report.unreachable, now);
-        true
-    }
-
-    /// Renews a node's lease, and records its reports. Returns the stages that it should prepare, or `None` if this member
-    /// does not lead.
-    pub(crate) fn record_heartbeat(
-        &self,
-        model: &Model,
-        node: &NodeId,
-        heartbeat: Heartbeat,
-    ) -> Option<Result<Vec<StageKey>, LeaseError>> {
-        let mut leader_state = self.leader_state.lock();
-        let (state, now) = (leader_state.as_mut()?, Instant::now());
-        let renewed = state.leases.renew(
-            model.nodes.get(node),
-            heartbeat.incarnation,
-            heartbeat.workers,
-            now,
-        );
-        Some(renewed.map(|has_changed| {
-            state.leases.set_settings(node, heartbeat.settings);
-            let has_other_links = state.record_links(
-                model,
-                Upstream::Agent(node),
-                heartbeat.linked,
-                &heartbeat.unreachable,
-                now,
-            );
-            let from = format!("agent/{node}");
-            state
-                .unreachable
-                .record_report(&from, &from, heartbeat.unreachable, now);
-            state.loads.record_agent(node, heartbeat.load, now);
-            if has_changed || has_other_links {
-                self.wake.notify_one();
-            }
-            state.scaler.stages_to_prepare(node)
-        }))
-    }
-}
-
-/// Guard that pauses the control loop while revisions of a former history are adopted.
-pub struct AdoptionGuard<'a>(&'a SharedLeaderState);
-
-impl Drop for AdoptionGuard<'_> {
-    fn drop(&mut self) {
-        self.0.modify(|leader_state| leader_state.adopting = false);
-        self.0.wake.notify_one();
-    }
+/// The certificate authorities of a process, by their fingerprints.
+pub struct AuthorityReport {
+    pub trusted: Vec<String>,
+    /// The one that has signed its certificate.
+    pub issuer: String,
 }
 
 #[cfg(test)]

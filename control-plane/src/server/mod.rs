@@ -44,6 +44,8 @@ use crate::bundles::memory::MemoryBundles;
 use crate::bundles::reconciler::BundleReconciler;
 use crate::bundles::store::{BundleStore, StoreError};
 use crate::config::{Config, ConfigError};
+use crate::leader::SharedLeaderState;
+use crate::leader::reconciler::Reconciler;
 use crate::metrics::Metrics;
 use crate::metrics::health::Health;
 use crate::metrics::monitor::Monitor;
@@ -64,8 +66,6 @@ use crate::raft::store::state_machine::{RestoreError, Snapshots, StateMachine};
 use crate::raft::transport::inbox::Inbox;
 use crate::raft::transport::network::Network;
 use crate::raft::transport::service::RaftService;
-use crate::reconcile::SharedLeaderState;
-use crate::reconcile::reconciler::Reconciler;
 use crate::state::Model;
 
 /// How long a restarted member waits for the previous process to release the log store.

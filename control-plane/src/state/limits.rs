@@ -25,3 +25,5 @@ pub const MAX_IDENTITIES: usize = 2 * MAX_NAMES;
 pub const MAX_REVOCATIONS: usize = MAX_NAMES;
 /// Maximum number of decisions about its size that the state keeps for each pipeline.
 pub const MAX_SCALING_DECISIONS: usize = 20;
+/// Maximum size of a log entry. sled rewrites up to 16 entries together, and heartbeats wait for the write.
+pub const MAX_ENTRY_BYTES: usize = 64 * 1024;

@@ -9,6 +9,7 @@ use mosec_types::feature::Feature;
 use mosec_types::load::LoadReport;
 use mosec_types::peers::Peers;
 use mosec_types::reach::Transport;
+use mosec_types::worker::TemplateStatus;
 use mosec_types::{Capacity, Incarnation, NodeId, StageKey, Unreachable, WorkerStatus};
 use rand::Rng;
 use tokio::sync::{mpsc, watch};
@@ -77,7 +78,7 @@ pub struct Heartbeats {
     pub preparations: Preparations,
     /// The hundredths of each GPU, by its number, that stopping replicas still use.
     pub stopping_gpus: watch::Sender<BTreeMap<u32, u32>>,
-    pub templates: watch::Sender<Vec<proto::TemplateStatus>>,
+    pub templates: watch::Sender<Vec<TemplateStatus>>,
     pub peers: Option<Arc<dyn PeerExchange>>,
 }
 
@@ -263,7 +264,7 @@ impl ControlClient {
                 linked: linked.as_ref().map(|it| it.borrow().as_slice().into()),
                 prepares: true,
                 prepared: preparations.report(),
-                templates: templates.borrow().clone(),
+                templates: templates.borrow().iter().map(Into::into).collect(),
                 stopping_gpus,
                 metrics_address: metrics_address.clone(),
                 leaves_on_stop: *leaves_on_stop,

@@ -18,7 +18,7 @@ mod watch;
 pub use call::{Call, Service};
 pub use calls::backup::BackupStream;
 pub use calls::bundles::{BUNDLE_CALL_TIMEOUT, BUNDLE_TIMEOUT, bundle_chunks, collect_bundle};
-pub use calls::credentials::{LIMITED_ROLE_REMARK, NEVER_MS, TokenSpec, UNLIMITED_USES};
+pub use calls::credentials::{LIMITED_ROLE_REMARK, NEVER_MS, TokenSpec};
 pub use calls::logs::{LogRequest, MAX_CHUNK_BYTES, MAX_POSITIONS};
 pub use calls::reports::{GatewayAck, GatewayReport};
 pub use calls::secrets::{MAX_SECRET_BYTES, SecretValue};

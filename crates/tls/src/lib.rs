@@ -44,6 +44,8 @@ pub use identity::live::{Distrust, IdentityChanges, LiveIdentity};
 pub use identity::pending_key::PendingKey;
 pub use token::{JoinToken, hash_secret};
 
+/// Number of uses of a [`JoinToken`] that is never used up.
+pub const UNLIMITED_USES: u32 = u32::MAX;
 /// The account of the consoles of Compose and Helm. They renew while they run, and get a new identity when they start.
 pub const CONSOLE_ACCOUNT: &str = "user/mosec-console";
 

@@ -1,6 +1,7 @@
 //! Formats join tokens for `mosectl token list`.
 
-use mosec_api::{NEVER_MS, UNLIMITED_USES, proto};
+use mosec_api::{NEVER_MS, proto};
+use mosec_tls::UNLIMITED_USES;
 use serde::Serialize;
 
 use super::format::{dash, format_time, new_table};

@@ -158,7 +158,7 @@ fn node_status(
             .unwrap_or_default(),
         last_contact_ms: last_heartbeat.map(elapsed_ms),
         templates: lease
-            .map(|lease| lease.settings.templates.clone())
+            .map(|lease| lease.settings.templates.iter().map(Into::into).collect())
             .unwrap_or_default(),
         workers: lease
             .map(|lease| lease.workers.iter().map(Into::into).collect())

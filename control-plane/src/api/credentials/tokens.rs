@@ -1,8 +1,8 @@
 //! API calls that create, list and revoke join tokens.
 
-use mosec_api::{LIMITED_ROLE_REMARK, NEVER_MS, UNLIMITED_USES, proto};
+use mosec_api::{LIMITED_ROLE_REMARK, NEVER_MS, proto};
 use mosec_telemetry::now_unix_ms;
-use mosec_tls::Role;
+use mosec_tls::{Role, UNLIMITED_USES};
 use mosec_types::NodeId;
 use tonic::Status;
 

@@ -127,6 +127,7 @@ impl Api {
         let leads = self.handle.leading_term().is_some();
         let renewed = leads.then(|| {
             let model = self.model.borrow().clone();
+            let templates = heartbeat.templates.into_iter();
             let report = Heartbeat {
                 incarnation: Incarnation(heartbeat.incarnation),
                 workers,
@@ -137,7 +138,7 @@ impl Api {
                     prepared: heartbeat.prepares.then_some(prepared),
                     downloads,
                     stopping_gpus: heartbeat.stopping_gpus,
-                    templates: heartbeat.templates,
+                    templates: templates.filter_map(proto::TemplateStatus::into_status).collect(),
                 },
                 unreachable,
                 linked: heartbeat.linked.as_ref().map(Into::into),

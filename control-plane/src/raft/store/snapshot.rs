@@ -122,7 +122,7 @@ impl SnapshotDir {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::log_id;
+    use crate::raft::log_id;
 
     fn snapshot(index: u64) -> StoredSnapshot {
         let last_log_id = Some(log_id(index));

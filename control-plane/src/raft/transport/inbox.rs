@@ -8,7 +8,6 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
     VoteRequest, VoteResponse,
 };
-
 use tokio::sync::watch;
 
 use crate::raft::describe::Position;
@@ -155,7 +154,7 @@ mod tests {
     use openraft::EntryPayload;
 
     use super::*;
-    use crate::fixtures::log_id;
+    use crate::raft::log_id;
 
     #[test]
     fn entries_must_be_consecutive() {

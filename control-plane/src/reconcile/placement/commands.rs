@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use mosec_types::topology::{Deployment, Placement};
 
-use crate::raft::MAX_ENTRY_BYTES;
+use crate::state::limits::MAX_ENTRY_BYTES;
 use crate::state::{Command, Model, PlacementsByNode};
 
 /// Maximum size of the placements in one log entry. The rest is for the other fields.
@@ -68,7 +68,6 @@ mod tests {
 
     use super::*;
     use crate::fixtures::{model, pipeline, rollout, stage};
-    use crate::raft::codec;
     use crate::state::format::{FIRST, SECOND};
     use crate::state::{Proposal, Reply, apply};
 
@@ -114,7 +113,7 @@ mod tests {
                     entries += 1;
                     prop_assert!(entries <= 40, "the changes never end");
                     let proposal = Proposal::from(command);
-                    prop_assert!(codec::encode(&proposal).unwrap().len() <= MAX_ENTRY_BYTES - 1024);
+                    prop_assert!(serde_json::to_vec(&proposal).unwrap().len() <= MAX_ENTRY_BYTES - 1024);
                     let reply = apply(&mut state, entries + 1, proposal);
                     prop_assert_eq!(reply, Reply::Done { version: entries + 1 });
                     let placements = &state.rollouts[&Revision(1)].deployment.placements;

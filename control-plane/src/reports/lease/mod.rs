@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use mosec_types::feature::Features;
 use mosec_types::topology::{Node, NodeHealth};
+use mosec_types::worker::TemplateStatus;
 use mosec_types::{Incarnation, NodeId, Revision, StageKey, WorkerState, WorkerStatus};
 
 use super::links::LinkReports;
@@ -76,7 +77,7 @@ pub struct AgentSettings {
     /// The hundredths of each GPU that stopping replicas still use.
     pub stopping_gpus: BTreeMap<u32, u32>,
     /// Only passed on to clients.
-    pub templates: Vec<mosec_api::proto::TemplateStatus>,
+    pub templates: Vec<TemplateStatus>,
 }
 
 impl Lease {

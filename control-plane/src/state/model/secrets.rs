@@ -23,7 +23,7 @@ pub struct Secret {
     pub origin: Origin,
 }
 
-/// An encrypted value. [`Keyring`](crate::Keyring) creates and opens it.
+/// An encrypted value. The control plane's `Keyring` creates and opens it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sealed {
     /// ID of the key.

@@ -11,8 +11,6 @@ use crate::proto;
 
 /// Lifetime and expiry time of a token that does not expire.
 pub const NEVER_MS: u64 = u64::MAX;
-/// Number of uses of a token that is never used up.
-pub const UNLIMITED_USES: u32 = u32::MAX;
 
 /// Properties of a new join token.
 #[derive(Debug, Clone)]

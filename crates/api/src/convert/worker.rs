@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mosec_types::units::to_millis;
-use mosec_types::worker::trim_error;
+use mosec_types::worker::{TemplateStatus, trim_error};
 use mosec_types::{
     ReplicaId, Revision, StageKey, StartPhase, StartProgress, WorkerState, WorkerStatus, WorkerUsage,
 };
@@ -90,4 +90,27 @@ fn start_progress(message: proto::StartProgress) -> Option<StartProgress> {
         elapsed: Duration::from_millis(message.elapsed_ms),
         last_line: trim_error(&message.last_line),
     })
+}
+
+impl From<&TemplateStatus> for proto::TemplateStatus {
+    fn from(template: &TemplateStatus) -> Self {
+        Self {
+            stage: Some(template.stage.into()),
+            pid: template.pid,
+            memory_bytes: template.memory_bytes,
+            refusal: template.refusal.clone(),
+        }
+    }
+}
+
+impl proto::TemplateStatus {
+    /// Returns `None` if the stage is missing or invalid.
+    pub fn into_status(self) -> Option<TemplateStatus> {
+        Some(TemplateStatus {
+            stage: self.stage?.to_key()?,
+            pid: self.pid,
+            memory_bytes: self.memory_bytes,
+            refusal: self.refusal,
+        })
+    }
 }

@@ -177,6 +177,17 @@ pub fn without_traceback(text: &str) -> Cow<'_, str> {
     format!("{}{exception}", &text[..start]).into()
 }
 
+/// The process from which a node forks the workers of a stage with `preload`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TemplateStatus {
+    pub stage: StageKey,
+    /// `None` if the template was refused, like its memory.
+    pub pid: Option<u32>,
+    pub memory_bytes: Option<u64>,
+    /// Why the workers start without a template.
+    pub refusal: Option<String>,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared, WeakShared, ready};
-use mosec_api::proto::TemplateStatus;
+use mosec_types::worker::TemplateStatus;
 use mosec_types::{StageKey, Topology};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -207,7 +207,7 @@ impl Entry {
             _ => (Some(self.template()?), None),
         };
         Some(TemplateStatus {
-            stage: Some(key.into()),
+            stage: key,
             pid: template.map(|it| it.pid),
             memory_bytes: template.map(|it| it.bytes),
             refusal,

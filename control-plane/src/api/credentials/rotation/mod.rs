@@ -23,7 +23,7 @@ use crate::access;
 use crate::api::forward::Failure;
 use crate::api::pipelines::features;
 use crate::api::{Api, invalid, origin};
-use crate::reconcile::LeaderState;
+use crate::reconcile::{AuthorityReport, LeaderState};
 use crate::state::model::tokens;
 use crate::state::{Command, Model, member_account};
 
@@ -311,7 +311,11 @@ pub(crate) async fn report(
     {
         message.from = peer.to_string();
     }
-    let record = |leader: &mut LeaderState| leader.authorities.insert(message.from.clone(), message.clone());
+    let report = AuthorityReport {
+        trusted: message.trusted.clone(),
+        issuer: message.issuer.clone(),
+    };
+    let record = |leader: &mut LeaderState| leader.authorities.insert(message.from.clone(), report);
     if api.handle.leading_term().is_some() && api.leadership.modify(record).is_some() {
         return Ok(Response::new(proto::AuthorityAck {}));
     }

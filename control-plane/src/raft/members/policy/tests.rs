@@ -1,6 +1,5 @@
 use super::*;
-use crate::fixtures::log_id;
-use crate::raft::{StoredMembership, Vote};
+use crate::raft::{StoredMembership, Vote, log_id};
 use crate::state::{Format, Formats};
 
 fn membership(voters: &[&[MemberId]], learners: &[MemberId]) -> Membership<MemberId, BasicNode> {

@@ -10,7 +10,7 @@ use openraft::{EntryPayload, RaftSnapshotBuilder};
 use tempfile::TempDir;
 
 use super::*;
-use crate::fixtures::log_id;
+use crate::raft::log_id;
 use crate::raft::store::memory_kv::MemoryKv;
 use crate::raft::store::sled_kv::SledKv;
 use crate::raft::store::snapshot::SnapshotDir;

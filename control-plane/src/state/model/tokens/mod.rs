@@ -8,8 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use mosec_api::UNLIMITED_USES;
-use mosec_tls::{PeerIdentity, Role};
+use mosec_tls::{PeerIdentity, Role, UNLIMITED_USES};
 use mosec_types::{NodeId, Scope};
 use serde::{Deserialize, Serialize};
 

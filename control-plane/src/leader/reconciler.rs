@@ -9,8 +9,9 @@ use mosec_types::worker::without_traceback;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{LeaderState, SharedLeaderState};
+use super::SharedLeaderState;
 use crate::raft::handle::RaftHandle;
+use crate::reconcile::LeaderState;
 use crate::reports::lease::LeaseTiming;
 use crate::state::{Command, Model, Reply};
 
@@ -52,7 +53,7 @@ impl Reconciler {
             }
             return false;
         };
-        if self.leadership.read(|leader_state| leader_state.term) == Some(term) {
+        if self.leadership.read(LeaderState::term) == Some(term) {
             return true;
         }
         // The local state may not contain all entries committed by earlier leaders.
