@@ -10,6 +10,8 @@ use anyhow::Context as _;
 use clap::Parser;
 use mosec_api::{JoinTarget, load_or_join, parse_address};
 use mosec_os::port::Port;
+use mosec_scheduler::reports::lease::LeaseTiming;
+use mosec_scheduler::state::Formats;
 use mosec_telemetry::{Admin, MetricsRegistry, Program, stop_on_signal};
 use mosec_tls::{Identity, PeerIdentity, Role};
 use mosec_types::NodeId;
@@ -21,9 +23,7 @@ use crate::bundles::BundleLimits;
 use crate::config::{Config, DEFAULT_HEALTHY_DEADLINE, RaftTiming, Security};
 use crate::keyring::Keyring;
 use crate::old_names;
-use crate::reports::lease::LeaseTiming;
 use crate::server::ControlPlane;
-use crate::state::Formats;
 
 /// Run a member of the control plane
 #[derive(Debug, Parser)]

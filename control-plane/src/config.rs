@@ -5,14 +5,14 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mosec_scheduler::reports::lease::LeaseTiming;
+use mosec_scheduler::state::Formats;
 use mosec_tls::{Identity, Role};
 
 use crate::access::cert_issuer::CertificateIssuer;
 use crate::bundles::BundleLimits;
 use crate::keyring::Keyring;
 use crate::raft::MemberId;
-use crate::reports::lease::LeaseTiming;
-use crate::state::Formats;
 
 /// Default of [`Config::healthy_deadline`]. Enough to load a large model whose files are in the disk cache.
 pub const DEFAULT_HEALTHY_DEADLINE: Duration = Duration::from_secs(120);

@@ -11,12 +11,11 @@ use std::sync::Arc;
 use hex::FromHex as _;
 use mosec_api::SecretValue;
 use mosec_files::{durable, text};
+use mosec_scheduler::state::model::secrets::Sealed;
 use mosec_types::SecretName;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom as _, SystemRandom};
-
-use crate::state::model::secrets::Sealed;
 
 /// Maximum number of keys in a file. Members send their IDs to each other.
 const MAX_KEYS: usize = 16;

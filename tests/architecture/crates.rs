@@ -17,6 +17,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("api", "types files tls"),
     ("telemetry", "types os tls"),
     ("jobs", "types files os tls"),
+    ("scheduler", "types tls"),
     ("dispatch", "types link telemetry"),
     (
         "gateway",
@@ -26,21 +27,29 @@ const LAYERS: &[(&str, &str)] = &[
         "node-agent",
         "types files commit os shm-ring bundle tls link api telemetry dispatch",
     ),
-    ("control-plane", "types files commit os bundle tls api telemetry"),
+    (
+        "control-plane",
+        "types files commit os bundle tls api telemetry scheduler",
+    ),
     (
         "mosectl",
-        "types files commit os bundle tls api telemetry jobs gateway node-agent control-plane",
+        "types files commit os bundle tls api telemetry jobs scheduler gateway node-agent control-plane",
     ),
     (
         "python",
-        "types files commit os shm-ring telemetry dispatch gateway node-agent control-plane mosectl",
+        "types files commit os shm-ring telemetry scheduler dispatch gateway node-agent control-plane mosectl",
     ),
     ("tests", "types os tls api"),
     ("bench-axum", ""),
 ];
 
 /// Crates, and those that neither they nor their tests may compile, even indirectly. This keeps rebuilds short.
-const INDEPENDENT: &[(&str, &str)] = &[("control-plane", "link"), ("jobs", "link"), ("dispatch", "tonic")];
+const INDEPENDENT: &[(&str, &str)] = &[
+    ("control-plane", "link"),
+    ("jobs", "link"),
+    ("dispatch", "tonic"),
+    ("scheduler", "tonic openraft"),
+];
 
 fn short_name(package: &str) -> &str {
     package.strip_prefix("mosec-").unwrap_or(package)

@@ -8,12 +8,12 @@ use crate::workspace::{root, source_files};
 
 /// Directories whose entries are layers, like those of each `src`.
 const LAYERED_DIRS: [&str; 3] = [
-    "control-plane/src/state",
+    "crates/scheduler/src/state",
     "gateway/src/http",
     "gateway/src/request",
 ];
 /// Directories that only make decisions. Simulations and tests run them without a runtime.
-const PURE_DIRS: [&str; 2] = ["control-plane/src/state", "control-plane/src/planner"];
+const PURE_DIRS: [&str; 2] = ["crates/scheduler/src/state", "crates/scheduler/src/planner"];
 /// Maximum number of files directly in a `src`, without tests. The aim is ten.
 const MAX_LOOSE_FILES: usize = 12;
 

@@ -24,7 +24,7 @@ from builder import git
 from release import DATA, Release, releases
 from release_cluster import ReleaseCluster
 
-STORED_FIELDS = "control-plane/src/state/stored_fields.txt"
+STORED_FIELDS = "crates/scheduler/src/state/stored_fields.txt"
 FRAMES_EXAMPLE = "crates/link/examples/frames.rs"
 # Each string in these directories that looks like a path is tried as a route.
 ROUTE_SOURCES = ["gateway/src", "crates/telemetry/src"]

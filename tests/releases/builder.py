@@ -20,6 +20,7 @@ TARGET = CACHE / "build"
 FORMER_PATHS = {
     "crates/api/proto": "crates/wire/proto",
     "crates/link/examples/frames.rs": "crates/wire/examples/frames.rs",
+    "crates/scheduler/src/state/stored_fields.txt": "control-plane/src/state/stored_fields.txt",
 }
 
 

@@ -21,7 +21,7 @@ from release_cluster import ReleaseCluster
 
 # Releases before 0.2.0 lack the settings of this test.
 *EARLIER_RELEASES, NEWEST_RELEASE = releases()[2:]
-FORMATS = re.findall(r"const \w+: Format = Format\((\d+)", (ROOT / "control-plane/src/state/format.rs").read_text())
+FORMATS = re.findall(r"const \w+: Format = Format\((\d+)", (ROOT / "crates/scheduler/src/state/format.rs").read_text())
 AGENTS = ["node-1", "node-2"]
 GATEWAYS = ["gateway-1", "gateway-2"]
 # The clients of each gateway, and how often each of them must send all sizes after a step.

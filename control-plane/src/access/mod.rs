@@ -49,7 +49,7 @@ impl Caller {
     /// Returns a caller with the name `x`, whose certificate expires 100 s after 1970 began.
     #[cfg(test)]
     pub(crate) fn for_test(role: Role, scope: Option<&str>) -> Self {
-        let (name, not_before) = (crate::fixtures::node_id("x"), SystemTime::UNIX_EPOCH);
+        let (name, not_before) = (mosec_scheduler::fixtures::node_id("x"), SystemTime::UNIX_EPOCH);
         let mut claims = mosec_tls::Claims::new(PeerIdentity { role, name }, not_before);
         claims.scope = scope.map(|text| text.parse().unwrap());
         let not_after = not_before + Duration::from_secs(100);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use mosec_api::{FORWARDED_KEY, REVOKED_KEY};
+use mosec_scheduler::state::Model;
 use mosec_tls::{Distrust, LiveIdentity, Role};
 use tokio::sync::watch;
 use tonic::Status;
@@ -10,7 +11,6 @@ use tonic::codegen::http::HeaderMap;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 use super::Caller;
-use crate::state::Model;
 
 /// Metadata key in forwarded calls, with the account of the original caller and the time at which its identity was
 /// created. The member that forwards a call may not know the latest revocations.

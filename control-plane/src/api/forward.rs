@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use mosec_api::proto::LeaderInfo;
 use mosec_api::{Call, FORWARDED_KEY, LEADER_KEY, MAX_MESSAGE_BYTES, Service, proto, with_cause};
+use mosec_scheduler::state::{Command, Dedup, Model, Proposal, Reply};
 use mosec_types::Scope;
 use tonic::{Request, Response, Status};
 
@@ -15,7 +16,6 @@ use super::refusal::rejection_status;
 use super::{Api, invalid};
 use crate::access;
 use crate::raft::handle::ProposeError;
-use crate::state::{Command, Dedup, Model, Proposal, Reply};
 
 /// Time for which [`Api::poll`] waits. It must be well below the limit for an attempt of a call.
 const POLL_TIMEOUT: Duration = Duration::from_millis(1500);

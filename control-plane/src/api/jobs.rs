@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mosec_api::{Call, proto};
+use mosec_scheduler::reports::jobs::JobProblem;
+use mosec_scheduler::state::Command;
 use mosec_tls::Role;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -13,8 +15,6 @@ use tonic::{Request, Response, Status};
 use super::forward::{Failure, set_user};
 use super::{Api, origin};
 use crate::access;
-use crate::reports::jobs::JobProblem;
-use crate::state::Command;
 
 /// Longer than a gateway waits for its store, because its error says more.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use mosec_api::{Call, proto};
+use mosec_scheduler::state::{Model, rollback_target};
 use mosec_types::{PipelineSpec, Revision, Scope};
 use tonic::{Request, Status};
 
@@ -13,7 +14,6 @@ use super::refusal::rejection_status;
 use super::spec::parse_spec;
 use crate::access::scopes::{self, check_pipeline, hide, routes};
 use crate::access::{self, Caller};
-use crate::state::{Model, rollback_target};
 
 /// A request that a limited deployer may send for its own pipelines.
 pub(super) trait Scoped: Call {

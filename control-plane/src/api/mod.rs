@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::Stream;
+use mosec_scheduler::state::{Model, Origin};
 use mosec_telemetry::now_unix_ms;
 use tokio::sync::{Mutex, Semaphore, watch as channel};
 use tokio_util::sync::CancellationToken;
@@ -43,7 +44,6 @@ use crate::metrics::Metrics;
 use crate::raft::handle::RaftHandle;
 use crate::raft::members::MembershipChanger;
 use crate::raft::transport::network::Network;
-use crate::state::{Model, Origin};
 
 /// State shared by all API calls. Cheap to clone.
 #[derive(Clone)]

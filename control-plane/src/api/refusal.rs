@@ -1,9 +1,9 @@
 //! The gRPC status of each rejected command.
 
+use mosec_scheduler::state::{Refusal, SecretProblem, TokenProblem};
 use tonic::Status;
 
 use crate::access::revocation::revoked;
-use crate::state::{Refusal, SecretProblem, TokenProblem};
 
 pub(super) fn rejection_status(refusal: &Refusal) -> Status {
     let text = refusal.to_string();

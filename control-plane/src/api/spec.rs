@@ -1,12 +1,12 @@
 //! Checks the specification in a request.
 
 use mosec_api::{lost_setting, proto};
+use mosec_scheduler::state::limits::MAX_PIPELINE_REPLICAS;
 use mosec_types::PipelineSpec;
 use mosec_types::spec::MAX_SPEC_BYTES;
 use tonic::Status;
 
 use crate::api::invalid;
-use crate::state::limits::MAX_PIPELINE_REPLICAS;
 
 /// Returns the specification in a request after checking that it can run on a cluster.
 pub(crate) fn parse_spec(spec: Option<proto::PipelineSpec>) -> Result<PipelineSpec, Status> {

@@ -17,13 +17,13 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use mosec_bundle::weights::FileList;
+use mosec_scheduler::state::{Formats, Model};
 use mosec_types::BundleId;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use serde::{Deserialize, Serialize};
 
 use super::missing::MissingBundle;
 use crate::raft::codec::{self, CodecError};
-use crate::state::{Formats, Model};
 
 const MAGIC: [u8; 8] = *b"msecbkp1";
 const HEAD_BYTES: usize = 9;

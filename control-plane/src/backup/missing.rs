@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use mosec_scheduler::state::Model;
 use mosec_types::{BundleId, PipelineName, PipelineSpec, Revision};
-
-use crate::state::Model;
 
 /// A bundle that no member could provide when the backup was created.
 #[derive(Debug, Clone, PartialEq, Eq)]

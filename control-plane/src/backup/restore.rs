@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mosec_files::durable::{self, sync};
+use mosec_scheduler::state::Model;
+use mosec_scheduler::state::model::VERSION_GAP;
 use openraft::{BasicNode, CommittedLeaderId, Membership};
 
 use super::file::{self, BackupError, Contents, Header};
@@ -22,8 +24,6 @@ use crate::raft::store::log_store::Owner;
 use crate::raft::store::sled_kv::SledKv;
 use crate::raft::store::snapshot::{SnapshotDir, SnapshotError, StoredSnapshot};
 use crate::raft::{LogId, MemberId, SnapshotMeta, StoredMembership, Vote};
-use crate::state::Model;
-use crate::state::model::VERSION_GAP;
 
 /// Name of the file that marks an unfinished restore in a data directory.
 pub const UNFINISHED_MARKER: &str = "restore-unfinished";

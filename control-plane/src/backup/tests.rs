@@ -3,20 +3,19 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use mosec_types::BundleId;
-use mosec_types::PipelineSpec;
+use mosec_scheduler::fixtures::{pipeline, stage, up_node};
+use mosec_scheduler::state::{Model, apply};
+use mosec_types::{BundleId, PipelineSpec};
 use openraft::storage::{RaftLogStorage as _, RaftStateMachine as _};
 use tempfile::TempDir;
 
 use super::file::{BackupError, Encoder, Header, SectionKind, check};
 use super::restore::{RestoreError, RestoreOptions, UNFINISHED_MARKER, restore};
-use crate::fixtures::{pipeline, stage, up_node};
 use crate::raft::codec;
 use crate::raft::store::log_store::{LogStore, Owner};
 use crate::raft::store::sled_kv::SledKv;
 use crate::raft::store::snapshot::SnapshotDir;
 use crate::raft::store::state_machine::{Snapshots, StateMachine};
-use crate::state::{Model, apply};
 
 /// Returns a code bundle and its id.
 fn bundle(number: u8) -> (BundleId, Bytes) {
@@ -27,11 +26,11 @@ fn bundle(number: u8) -> (BundleId, Bytes) {
 fn deploy(model: &mut Model, index: u64, name: &str, bundle: Option<BundleId>) {
     let mut spec: PipelineSpec = pipeline(name, vec![stage("A", 1)]);
     spec.source.bundle = bundle;
-    apply(model, index, crate::fixtures::deploy(&spec, 1).into());
+    apply(model, index, mosec_scheduler::fixtures::deploy(&spec, 1).into());
 }
 
 fn model() -> Model {
-    let mut model = crate::fixtures::model(1, [up_node("a")], vec![]);
+    let mut model = mosec_scheduler::fixtures::model(1, [up_node("a")], vec![]);
     deploy(&mut model, 7, "p", Some(bundle(1).0));
     deploy(&mut model, 9, "q", Some(bundle(2).0));
     model
@@ -165,7 +164,7 @@ fn errors_name_the_damaged_or_truncated_section() {
 fn incomplete_backups_and_backups_of_later_builds_are_rejected() {
     let test = TestBackup::new();
     let (full, mut later) = (model(), model());
-    later.format = crate::state::Format(99);
+    later.format = mosec_scheduler::state::Format(99);
     let mut incomplete = header(&full);
     incomplete.bundles.retain(|id| *id != bundle(2).0);
     fs::write(&test.backup, encode_backup(&incomplete, &full).0).unwrap();

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_scheduler::state::Model;
 use mosec_types::BundleId;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -14,7 +15,6 @@ use super::Bundles;
 use super::exchange::Holders;
 use super::plan::{Plan, plan};
 use crate::raft::handle::RaftHandle;
-use crate::state::Model;
 
 /// How long to wait before fetching the bundle of a new revision. Usually, another member is already sending it.
 const FETCH_DELAY: Duration = Duration::from_secs(2);

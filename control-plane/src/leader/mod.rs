@@ -5,13 +5,12 @@ pub(crate) mod reconciler;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use mosec_scheduler::reconcile::{GatewayReport, Heartbeat, LeaderState};
+use mosec_scheduler::reports::lease::LeaseError;
+use mosec_scheduler::state::Model;
 use mosec_types::{NodeId, StageKey};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-
-use crate::reconcile::{GatewayReport, Heartbeat, LeaderState};
-use crate::reports::lease::LeaseError;
-use crate::state::Model;
 
 /// The leader's memory, shared between the control loop and the API.
 #[derive(Default)]

@@ -4,6 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use mosec_scheduler::reconcile::LeaderState;
+use mosec_scheduler::reports::lease::LeaseTiming;
+use mosec_scheduler::state::{Command, Model, Reply};
 use mosec_types::topology::{NodeHealth, Phase};
 use mosec_types::worker::without_traceback;
 use tokio::sync::watch;
@@ -11,9 +14,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::SharedLeaderState;
 use crate::raft::handle::RaftHandle;
-use crate::reconcile::LeaderState;
-use crate::reports::lease::LeaseTiming;
-use crate::state::{Command, Model, Reply};
 
 /// Interval for decisions that depend only on time. A tenth of the shortest lease is precise enough.
 const TICK: Duration = Duration::from_millis(250);

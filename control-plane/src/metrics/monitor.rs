@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_scheduler::state::Model;
 use mosec_telemetry::saturating_i64;
 use openraft::error::Fatal;
 use openraft::{BasicNode, RaftMetrics};
@@ -18,7 +19,6 @@ use crate::metrics::health::Health;
 use crate::raft::handle::RaftHandle;
 use crate::raft::store::log_store::LogStore;
 use crate::raft::{MemberId, StorageError};
-use crate::state::Model;
 
 /// Interval for updating metrics that no event updates.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(5);

@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
+use mosec_scheduler::reconcile::LeaderState;
+use mosec_scheduler::state::Model;
 use mosec_telemetry::{Kind, MetricsRegistry, ReadMetric};
 use mosec_types::topology::Phase;
 use parking_lot::Mutex;
-
-use crate::reconcile::LeaderState;
-use crate::state::Model;
 
 const AVAILABLE: [ReadMetric<bool>; 1] = [(
     "mosec_control_plane_pipeline_available",

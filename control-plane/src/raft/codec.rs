@@ -1,13 +1,12 @@
 //! Encodes records for the disk and for messages between members, with a format number and a checksum.
 //!
 //! Layout: format (1 byte), CRC-32 (4 bytes, little endian), JSON. The format is the lowest one that supports
-//! everything in the record, see [`crate::state::format`].
+//! everything in the record, see [`mosec_scheduler::state::format`].
 
+use mosec_scheduler::state::format::FIRST;
+use mosec_scheduler::state::{Format, FormatError, Formats};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-
-use crate::state::format::FIRST;
-use crate::state::{Format, FormatError, Formats};
 
 const HEADER_BYTES: usize = 5;
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mosec_api::raft as proto;
+use mosec_scheduler::state::{Format, Formats};
 use openraft::{BasicNode, CommittedLeaderId, Membership};
 
 use super::{LogId, MemberId, StoredMembership, Vote};
-use crate::state::{Format, Formats};
 
 /// Timeout of a request for a description.
 pub const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mosec_scheduler::state::{Command, Format, Formats};
 use tokio_util::sync::CancellationToken;
 
 use super::MemberId;
 use super::describe::{DescribeMember, Description, describe_all};
 use super::handle::RaftHandle;
-use crate::state::{Command, Format, Formats};
 
 /// Interval between checks. After the last member has been upgraded, the format is upgraded within about this time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

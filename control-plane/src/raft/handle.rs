@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_api::proto::LeaderInfo;
+use mosec_scheduler::state::limits::MAX_ENTRY_BYTES;
+use mosec_scheduler::state::{Command, Format, Model, Proposal, Reply};
 use mosec_types::topology::NodeHealth;
 use openraft::error::{CheckIsLeaderError, ClientWriteError, ForwardToLeader, RaftError};
 use openraft::{BasicNode, ChangeMembers, ServerState};
@@ -11,8 +13,6 @@ use tokio::sync::{Mutex as AsyncMutex, watch};
 
 use super::{LogId, MemberId, Raft, codec};
 use crate::raft::peers::Peers;
-use crate::state::limits::MAX_ENTRY_BYTES;
-use crate::state::{Command, Format, Model, Proposal, Reply};
 
 /// Maximum number of bytes that a log entry adds to its proposal, for example for the log id.
 const ENTRY_MARGIN_BYTES: usize = 192;
@@ -253,10 +253,10 @@ fn registered_version(model: &Model, command: &Command) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use mosec_scheduler::fixtures::{model, node, register, up_node};
     use mosec_types::Incarnation;
 
     use super::*;
-    use crate::fixtures::{model, node, register, up_node};
 
     /// If repeated registrations were logged, retries from a thousand agents could keep the log busy forever.
     #[test]

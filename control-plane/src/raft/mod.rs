@@ -21,8 +21,8 @@ pub mod transport;
 
 use std::io::Cursor;
 
-use crate::state::format::FIRST;
-use crate::state::{Format, Proposal, Reply};
+use mosec_scheduler::state::format::FIRST;
+use mosec_scheduler::state::{Format, Proposal, Reply};
 
 openraft::declare_raft_types!(
     /// Configures openraft's types.
@@ -43,7 +43,7 @@ pub type StorageIOError = openraft::StorageIOError<MemberId>;
 pub type StoredMembership = openraft::StoredMembership<MemberId, openraft::BasicNode>;
 pub type SnapshotMeta = openraft::SnapshotMeta<MemberId, openraft::BasicNode>;
 
-/// Returns the lowest state format that supports everything in `entry`, see [`crate::state::format`].
+/// Returns the lowest state format that supports everything in `entry`, see [`mosec_scheduler::state::format`].
 pub fn format_of(entry: &openraft::Entry<TypeConfig>) -> Format {
     match &entry.payload {
         openraft::EntryPayload::Normal(proposal) => proposal.command.format(),

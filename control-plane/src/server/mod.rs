@@ -15,6 +15,7 @@ use futures_util::future::BoxFuture;
 use mosec_api::proto::control_plane_server::ControlPlaneServer;
 use mosec_api::raft::raft_server::RaftServer;
 use mosec_api::{ClientConfig, ControlClient, EndpointError, MAX_MESSAGE_BYTES};
+use mosec_scheduler::state::Model;
 use mosec_telemetry::{MetricsRegistry, register_identity, register_process};
 use mosec_tls::LiveIdentity;
 use mosec_types::units::to_millis;
@@ -66,7 +67,6 @@ use crate::raft::store::state_machine::{RestoreError, Snapshots, StateMachine};
 use crate::raft::transport::inbox::Inbox;
 use crate::raft::transport::network::Network;
 use crate::raft::transport::service::RaftService;
-use crate::state::Model;
 
 /// How long a restarted member waits for the previous process to release the log store.
 const STORE_LOCK_TIMEOUT: Duration = Duration::from_secs(10);

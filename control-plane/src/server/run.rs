@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, TryFutureExt as _};
 use mosec_api::renew_periodically;
+use mosec_scheduler::state::FormatError;
 use mosec_tls::TlsError;
 use openraft::BasicNode;
 use openraft::error::{InitializeError, RaftError};
@@ -23,7 +24,6 @@ use crate::access::incoming::connections;
 use crate::api::credentials::keeper;
 use crate::raft::members::{finish_changes, wait_until_removed};
 use crate::raft::{MemberId, Raft, election, format_upgrade, recovery};
-use crate::state::FormatError;
 
 /// Interval for updating the member addresses used to renew this member's certificate.
 const ADDRESS_UPDATE_INTERVAL: Duration = Duration::from_secs(2);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mosec_api::Registration;
 use mosec_control_plane::Config;
-use mosec_control_plane::state::{Format, Formats};
+use mosec_scheduler::state::{Format, Formats};
 use mosec_tls::Role;
 use mosec_types::{Capacity, Incarnation, NodeId};
 use tokio::sync::watch;

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use mosec_api::proto::control_plane_client::ControlPlaneClient;
 use mosec_api::{ClientConfig, ControlClient, ControlError, endpoint, proto};
-use mosec_control_plane::{Config, ControlPlane, LeaseTiming, RaftTiming, RunError, Security};
+use mosec_control_plane::{Config, ControlPlane, RaftTiming, RunError, Security};
+use mosec_scheduler::reports::lease::LeaseTiming;
 use mosec_telemetry::{MetricsRegistry, render};
 use mosec_tests::unused_address;
 pub use mosec_tests::{TIMEOUT, wait_for};

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mosec_control_plane::state::model::revision_log::RevisionRecord;
-use mosec_control_plane::state::model::secrets::Sealed;
-use mosec_control_plane::state::{
+use mosec_scheduler::state::model::revision_log::RevisionRecord;
+use mosec_scheduler::state::model::secrets::Sealed;
+use mosec_scheduler::state::{
     CertificateRecord, Command, Dedup, Model, Origin, Peer, Proposal, Refusal, Reply, ScopeChange,
     SecretChange, SecretProblem, Step,
 };

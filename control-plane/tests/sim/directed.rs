@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mosec_control_plane::raft::MemberId;
 use mosec_control_plane::raft::members::Progress;
-use mosec_control_plane::state::{Command, Proposal, Reply};
+use mosec_scheduler::state::{Command, Proposal, Reply};
 use mosec_types::{Incarnation, NodeId};
 use openraft::{ChangeMembers, ServerState};
 use rand::SeedableRng;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_control_plane::raft::MemberId;
-use mosec_control_plane::state::Formats;
 use mosec_control_plane::{Config, RaftTiming};
+use mosec_scheduler::state::Formats;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mosec_control_plane::state::{Command, Format, Formats};
+use mosec_scheduler::state::{Command, Format, Formats};
 use mosec_types::{Incarnation, NodeId};
 
 use crate::directed::{Cluster, TIMEOUT};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mosec_control_plane::comparison::normalize;
+use mosec_scheduler::comparison::normalize;
 use mosec_types::{PipelineSpec, StageIndex, StageSpec};
 use serde_json::{Map, Value, json};
 
@@ -263,7 +263,7 @@ fn needs_no_quotes(text: &str) -> bool {
 mod tests {
     use std::path::Path;
 
-    use mosec_control_plane::comparison::is_same;
+    use mosec_scheduler::comparison::is_same;
 
     use super::*;
     use crate::manifest::Manifest;

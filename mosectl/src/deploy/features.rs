@@ -2,7 +2,7 @@
 
 use anyhow::Context as _;
 use mosec_api::proto::NodeHealth;
-use mosec_control_plane::state::format::BUILD;
+use mosec_scheduler::state::format::BUILD;
 use mosec_types::PipelineSpec;
 use mosec_types::feature::{Feature, Features, Unsupported};
 

@@ -28,7 +28,7 @@ use std::path::Path;
 use anyhow::Context as _;
 use mosec_api::proto::{DeploymentStatus, PlanResponse};
 use mosec_bundle::Packed;
-use mosec_control_plane::comparison;
+use mosec_scheduler::comparison;
 use mosec_types::topology::{Deployment, Phase};
 use mosec_types::{PipelineName, PipelineSpec, Revision};
 

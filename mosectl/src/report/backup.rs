@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use mosec_control_plane::backup::{Contents, MissingBundle};
-use mosec_control_plane::state::model::secrets::keys_in_use;
+use mosec_scheduler::state::model::secrets::keys_in_use;
 use mosec_types::{PipelineName, Revision};
 use serde::Serialize;
 
@@ -96,7 +96,7 @@ impl From<&Contents> for BackupReport {
             member,
             address: address.clone(),
         });
-        let pipeline = |(name, history): (&PipelineName, &mosec_control_plane::state::RevisionLog)| {
+        let pipeline = |(name, history): (&PipelineName, &mosec_scheduler::state::RevisionLog)| {
             let serving = model.serving(name);
             PipelineInBackup {
                 name: name.to_string(),

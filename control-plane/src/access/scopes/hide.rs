@@ -104,11 +104,11 @@ fn audited_pipeline(action: &str) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
+    use mosec_scheduler::fixtures::{api_key, deploy, node_id, pipeline, stage};
+    use mosec_scheduler::state::{Command, Origin};
     use mosec_types::PipelineName;
 
     use super::*;
-    use crate::fixtures::{api_key, deploy, node_id, pipeline, stage};
-    use crate::state::{Command, Origin};
 
     fn record(command: &Command) -> proto::AuditRecord {
         proto::AuditRecord {

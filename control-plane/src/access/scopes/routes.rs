@@ -3,12 +3,11 @@
 //! The state only rejects equal paths, and the calls of a protocol. Gateways also prefer a path to an engine above it, and
 //! an encoded path to its decoded form. Either would give the deployer the requests of others, with their API keys.
 
+use mosec_scheduler::state::Model;
 use mosec_types::spec::{MODELS_PATH, RESERVED_PATHS, contains_path};
 use mosec_types::{PipelineSpec, RouteSpec, Scope};
 use percent_encoding::percent_decode_str;
 use tonic::Status;
-
-use crate::state::Model;
 
 /// Pages that gateways have while some route has a protocol. Its clients send their keys there, too.
 const PROTOCOL_PAGES: [&str; 4] = ["/v2", "/v2/", "/v2/health/live", "/v2/health/ready"];
@@ -102,12 +101,12 @@ pub(crate) fn check(scope: &Scope, model: &Model, spec: &PipelineSpec) -> Result
 
 #[cfg(test)]
 mod tests {
+    use mosec_scheduler::fixtures::{model, pipeline, rollout, stage};
     use mosec_types::StageSpec;
     use mosec_types::spec::{EngineSpec, Protocol};
     use mosec_types::topology::Phase;
 
     use super::*;
-    use crate::fixtures::{model, pipeline, rollout, stage};
 
     /// Returns a pipeline with one route. A `+` at its end stands for an engine, and a `*` for a protocol. Models follow after spaces.
     fn spec(name: &str, route: &str) -> PipelineSpec {

@@ -1,10 +1,10 @@
 //! API call that returns the audit trail.
 
 use mosec_api::proto;
+use mosec_scheduler::state::AuditEntry;
 
 use crate::api::Api;
 use crate::api::forward::Failure;
-use crate::state::AuditEntry;
 
 pub(crate) async fn list(api: &Api, request: &proto::AuditRequest) -> Result<proto::AuditResponse, Failure> {
     let model = api.read().await?;

@@ -7,6 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream;
 use mosec_api::proto;
+use mosec_scheduler::state::Model;
+use mosec_scheduler::state::format::BUILD;
 use mosec_telemetry::now_unix_ms;
 use mosec_types::BundleId;
 use openraft::ServerState;
@@ -18,8 +20,6 @@ use crate::api::read_timeout::with_read_timeout;
 use crate::api::{Api, ReplyStream, forward};
 use crate::backup::{Encoder, Header, MAX_REASON_BYTES, SectionKind};
 use crate::raft::codec;
-use crate::state::Model;
-use crate::state::format::BUILD;
 
 /// Size of one message, the same as for bundles.
 const CHUNK_BYTES: usize = 256 * 1024;

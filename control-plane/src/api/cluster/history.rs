@@ -6,6 +6,9 @@
 use std::time::Instant;
 
 use mosec_api::proto;
+use mosec_scheduler::reconcile::LeaderState;
+use mosec_scheduler::reports::former::FollowedHistory;
+use mosec_scheduler::state::{Command, Model, Origin, Proposal, Refusal, Reply, apply, commands_to_adopt};
 use mosec_tls::Role;
 use mosec_types::spec::MAX_REPLICAS;
 use mosec_types::units::to_millis;
@@ -16,9 +19,6 @@ use crate::access;
 use crate::api::forward::{check_reply, error_status};
 use crate::api::{Api, invalid, origin, spec};
 use crate::raft::handle::check_size;
-use crate::reconcile::LeaderState;
-use crate::reports::former::FollowedHistory;
-use crate::state::{Command, Model, Origin, Proposal, Refusal, Reply, apply, commands_to_adopt};
 
 /// Maximum length of the process ID, which identifies one run of a gateway or agent.
 const MAX_PROCESS_BYTES: usize = 64;

@@ -4,15 +4,14 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Instant;
 
 use mosec_api::proto;
+use mosec_scheduler::planner::failures::StartFailures;
+use mosec_scheduler::reconcile::LeaderState;
+use mosec_scheduler::reconcile::placement::fit::GrowthRoom;
+use mosec_scheduler::state::Model;
 use mosec_types::latency::percentile;
 use mosec_types::recent::{ResponseRates, StageWork};
 use mosec_types::topology::{Deployment, NodeHealth, Phase, Placement};
 use mosec_types::{NodeId, Revision, StageKey};
-
-use crate::planner::failures::StartFailures;
-use crate::reconcile::LeaderState;
-use crate::reconcile::placement::fit::GrowthRoom;
-use crate::state::Model;
 
 /// Limits the work for one status of an overloaded cluster, because the planner looks at all nodes for each replica.
 const MAX_PLANNED_REPLICAS: u32 = 64;
@@ -140,12 +139,14 @@ impl Sums {
 mod tests {
     use std::time::Duration;
 
+    use mosec_scheduler::fixtures::{
+        gpu_stage, model, node_id, node_with_gpus, pipeline, placement, rollout,
+    };
     use mosec_types::StageIndex;
     use mosec_types::load::LoadReport;
     use mosec_types::recent::Recent;
 
     use super::*;
-    use crate::fixtures::{gpu_stage, model, node_id, node_with_gpus, pipeline, placement, rollout};
 
     #[test]
     fn sums_are_missing_while_a_process_reports_no_rates() {

@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_api::proto;
+use mosec_scheduler::state::model::secrets::keys_in_use;
+use mosec_scheduler::state::{Command, Model};
 use openraft::{BasicNode, Membership};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -17,8 +19,6 @@ use crate::raft::MemberId;
 use crate::raft::describe::{Description, describe_all};
 use crate::raft::handle::ProposeError;
 use crate::raft::members::{BundleStatus, ChangeError, Progress, next_number};
-use crate::state::model::secrets::keys_in_use;
-use crate::state::{Command, Model};
 
 /// Time limit for the leader's response. The leader asks all members, and waits for one second if one of them does
 /// not respond. The time limit of clients is twice as long as this one.

@@ -1,6 +1,7 @@
 //! API calls that register, drain and remove nodes, and the call with which an agent leaves.
 
 use mosec_api::{port_of, proto};
+use mosec_scheduler::state::Command;
 use mosec_types::resources::MAX_GPUS;
 use mosec_types::{Capacity, Incarnation, NodeId};
 use tonic::{Request, Response, Status};
@@ -8,7 +9,6 @@ use tonic::{Request, Response, Status};
 use crate::access;
 use crate::api::forward::{Failure, check_reply, version_of};
 use crate::api::{Api, invalid, origin};
-use crate::state::Command;
 
 /// Maximum length of the reason why a GPU is unusable.
 const MAX_GPU_REASON_BYTES: usize = 256;

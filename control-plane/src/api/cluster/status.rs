@@ -4,6 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use mosec_api::proto;
+use mosec_scheduler::reconcile::health::Outage;
+use mosec_scheduler::reconcile::placement::{is_placed, plan_rollout};
+use mosec_scheduler::reconcile::{LeaderState, WaitReason};
+use mosec_scheduler::reports::gateways::Gateway;
+use mosec_scheduler::reports::reach::UnreachableReport;
+use mosec_scheduler::state::{Model, Rollout};
 use mosec_types::NodeId;
 use mosec_types::feature::{Feature, Features};
 use mosec_types::reach::Transport;
@@ -13,12 +19,6 @@ use mosec_types::units::to_millis;
 use super::history;
 use super::load::Sums;
 use crate::api::Api;
-use crate::reconcile::health::Outage;
-use crate::reconcile::placement::{is_placed, plan_rollout};
-use crate::reconcile::{LeaderState, WaitReason};
-use crate::reports::gateways::Gateway;
-use crate::reports::reach::UnreachableReport;
-use crate::state::{Model, Rollout};
 
 /// Maximum number of processes listed per unreachable node. A few are enough to see whether they report the
 /// same cause.

@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 use mosec_api::proto::control_plane_server::ControlPlane as _;
 use mosec_api::{host_of, proto, reachable_address};
+use mosec_scheduler::reconcile::LeaderState;
+use mosec_scheduler::state::Model;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -16,8 +18,6 @@ use tonic::{Request, Status};
 use crate::api::Api;
 use crate::api::forward::Failure;
 use crate::raft::describe::describe_all;
-use crate::reconcile::LeaderState;
-use crate::state::Model;
 
 /// Time after an election within which all running agents and gateways have reported to the new leader.
 const REPORTS_COMPLETE_AFTER: Duration = Duration::from_secs(6);

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 
 use mosec_api::proto;
+use mosec_scheduler::state::model::identities::IdentityRecord;
+use mosec_scheduler::state::{CertificateRecord, Command, Model, Peer};
 use mosec_telemetry::now_unix_ms;
 use mosec_tls::{Fingerprint, LiveIdentity, TlsError};
 use mosec_types::NodeId;
@@ -13,8 +15,6 @@ use crate::access;
 use crate::api::forward::Failure;
 use crate::api::pipelines::features;
 use crate::api::{Api, invalid, origin};
-use crate::state::model::identities::IdentityRecord;
-use crate::state::{CertificateRecord, Command, Model, Peer};
 
 /// Maximum length of a hash in a message.
 const MAX_HASH_BYTES: usize = 64;
@@ -139,17 +139,15 @@ pub(crate) async fn who_am_i(
     }))
 }
 
-impl From<&CertificateRecord> for proto::CertificateRecord {
-    fn from(record: &CertificateRecord) -> Self {
-        Self {
-            peer: record.peer.0.to_string(),
-            created_unix_ms: record.created_unix_ms,
-            renewals: record.renewals,
-            key: record.key.clone(),
-            expires_at_unix_ms: record.expires_at_unix_ms,
-            issuer: record.issuer.clone(),
-            pipelines: record.pipelines.clone().map(String::from).unwrap_or_default(),
-        }
+pub(super) fn certificate_message(record: &CertificateRecord) -> proto::CertificateRecord {
+    proto::CertificateRecord {
+        peer: record.peer.0.to_string(),
+        created_unix_ms: record.created_unix_ms,
+        renewals: record.renewals,
+        key: record.key.clone(),
+        expires_at_unix_ms: record.expires_at_unix_ms,
+        issuer: record.issuer.clone(),
+        pipelines: record.pipelines.clone().map(String::from).unwrap_or_default(),
     }
 }
 

@@ -7,21 +7,21 @@ use std::time::{Instant, SystemTime};
 
 use mosec_api::proto;
 use mosec_api::proto::control_plane_server::ControlPlane as _;
+use mosec_scheduler::state::format::THIRD;
+use mosec_scheduler::state::model::tokens;
+use mosec_scheduler::state::{Command, Peer, Reply, TokenUse};
 use mosec_telemetry::now_unix_ms;
 use mosec_tls::{Claims, PeerIdentity, Role, hash_secret};
 use mosec_types::topology::NodeHealth;
 use mosec_types::units::to_millis;
 use tonic::{Request, Response, Status};
 
-use super::identities::parse_certificate;
+use super::identities::{certificate_message, parse_certificate};
 use super::signing::{Signer, parse_signing_request};
 use super::tokens::optional_name;
 use crate::api::forward::{Failure, unexpected_reply};
 use crate::api::refusal::rejection_status;
 use crate::api::{Api, invalid, origin};
-use crate::state::format::THIRD;
-use crate::state::model::tokens;
-use crate::state::{Command, Peer, Reply, TokenUse};
 
 /// Maximum number of concurrent joins at one member. Each may need a request to the leader.
 pub(crate) const MAX_JOINS: usize = 16;
@@ -135,7 +135,7 @@ pub(crate) async fn use_token(
     Ok(proto::UseTokenResponse {
         role: peer.role.name().into(),
         name: peer.name.to_string(),
-        certificate: certificate.filter(|_| is_recorded).map(Into::into),
+        certificate: certificate.filter(|_| is_recorded).map(certificate_message),
     })
 }
 

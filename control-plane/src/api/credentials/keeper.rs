@@ -6,15 +6,16 @@ use std::time::Duration;
 
 use mosec_api::proto;
 use mosec_api::proto::control_plane_server::ControlPlane as _;
+use mosec_scheduler::state::format::THIRD;
+use mosec_scheduler::state::limits::MAX_IDENTITIES;
+use mosec_scheduler::state::{CertificateRecord, Command};
 use mosec_tls::{Certificate, LiveIdentity};
 use mosec_types::text::with_causes;
 use tokio::sync::mpsc;
 use tonic::Request;
 
+use super::identities::certificate_message;
 use crate::api::{Api, origin};
-use crate::state::format::THIRD;
-use crate::state::limits::MAX_IDENTITIES;
-use crate::state::{CertificateRecord, Command};
 
 /// Time between checks for something to log.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -87,7 +88,7 @@ async fn keep_log_complete(api: &Api, identity: &LiveIdentity, mut connected: mp
 /// Returns whether the certificate was logged.
 async fn record(api: &Api, certificate: &CertificateRecord, member: Option<u64>) -> bool {
     let request = proto::RecordCertificateRequest {
-        certificate: Some(certificate.into()),
+        certificate: Some(certificate_message(certificate)),
         renews: None,
         member,
     };

@@ -1,6 +1,8 @@
 //! API calls that create, list and delete API keys.
 
 use mosec_api::proto;
+use mosec_scheduler::state::Command;
+use mosec_scheduler::state::model::keys::KeyRecord;
 use mosec_telemetry::now_unix_ms;
 use mosec_types::feature::Feature;
 use mosec_types::{ApiKey, KeyName};
@@ -8,8 +10,6 @@ use mosec_types::{ApiKey, KeyName};
 use crate::api::forward::Failure;
 use crate::api::pipelines::features;
 use crate::api::{Api, invalid, origin};
-use crate::state::Command;
-use crate::state::model::keys::KeyRecord;
 
 pub(crate) async fn create(
     api: &Api,

@@ -2,19 +2,19 @@
 
 use mosec_api::proto;
 use mosec_api::proto::control_plane_server::ControlPlane as _;
+use mosec_scheduler::state::format::THIRD;
+use mosec_scheduler::state::{CertificateRecord, Command, Peer};
 use mosec_telemetry::now_unix_ms;
 use mosec_tls::{Role, TlsError, to_unix_ms};
 use mosec_types::units::to_millis;
 use tonic::{Code, Request, Response, Status};
 
-use super::identities::parse_certificate;
+use super::identities::{certificate_message, parse_certificate};
 use super::signing::{Signer, parse_signing_request};
 use crate::access;
 use crate::api::forward::Failure;
 use crate::api::refusal::rejection_status;
 use crate::api::{Api, invalid};
-use crate::state::format::THIRD;
-use crate::state::{CertificateRecord, Command, Peer};
 
 /// Once less than a sixth of its lifetime is left, a certificate is renewed even if the renewal cannot be logged.
 /// Processes try to renew at least five times in that period.
@@ -29,7 +29,7 @@ pub(crate) async fn renew(
     let signing = parse_signing_request(&request.get_ref().signing_request)?;
     let Some(signer) = Signer::of(api) else {
         request.get_mut().peer = old.claims().to_string();
-        request.get_mut().certificate = Some((&old).into());
+        request.get_mut().certificate = Some(certificate_message(&old));
         return api.forward_to_issuer(request).await;
     };
     let validity = signer.validity();
@@ -87,8 +87,8 @@ async fn log_renewal(
     let model = api.model.borrow().clone();
     if model.format >= THIRD {
         let request = proto::RecordCertificateRequest {
-            certificate: Some(new.into()),
-            renews: Some(old.into()),
+            certificate: Some(certificate_message(new)),
+            renews: Some(certificate_message(old)),
             member: None,
         };
         api.record_certificate(Request::new(request)).await?;

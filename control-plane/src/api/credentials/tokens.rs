@@ -1,6 +1,9 @@
 //! API calls that create, list and revoke join tokens.
 
 use mosec_api::{LIMITED_ROLE_REMARK, NEVER_MS, proto};
+use mosec_scheduler::state::limits::MAX_USES;
+use mosec_scheduler::state::model::tokens::Token;
+use mosec_scheduler::state::{Command, NewToken};
 use mosec_telemetry::now_unix_ms;
 use mosec_tls::{Role, UNLIMITED_USES};
 use mosec_types::NodeId;
@@ -8,9 +11,6 @@ use tonic::Status;
 
 use crate::api::forward::Failure;
 use crate::api::{Api, invalid, origin};
-use crate::state::limits::MAX_USES;
-use crate::state::model::tokens::Token;
-use crate::state::{Command, NewToken};
 
 /// Maximum lifetime of a token for users and members, so that leaked tokens expire.
 const MAX_TTL_MS: u64 = 30 * 24 * 60 * 60 * 1000;

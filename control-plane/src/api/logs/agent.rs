@@ -148,10 +148,10 @@ async fn send(publisher: &LogPublisher, part: Part) -> Result<(), Status> {
 #[cfg(test)]
 mod tests {
     use futures_util::stream;
+    use mosec_scheduler::fixtures::node_id;
 
     use super::*;
     use crate::api::logs::relay::{LogRequest, Relay};
-    use crate::fixtures::node_id;
 
     /// Returns a chunk with a number of workers without lines.
     fn chunk(node: &str, workers: usize, caught_up: bool) -> proto::LogsChunk {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, future, stream};
 use mosec_api::proto::logs_reply::Part as Reply;
 use mosec_api::{MAX_POSITIONS, proto};
+use mosec_scheduler::state::{Model, Refusal};
 use mosec_telemetry::GaugeGuard;
 use mosec_types::topology::NodeHealth;
 use mosec_types::{NodeId, PipelineName};
@@ -17,7 +18,6 @@ use crate::access::scopes::{self, hide};
 use crate::api::logs::relay::{LogRequest, LogSubscriber, Part};
 use crate::api::refusal::rejection_status;
 use crate::api::{Api, ReplyStream, forward, invalid};
-use crate::state::{Model, Refusal};
 
 /// Time limit for an agent to start its response. Allows for several heartbeats, which pass on the request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -280,10 +280,10 @@ impl LogStream {
 
 #[cfg(test)]
 mod tests {
+    use mosec_scheduler::fixtures::{model, node_id, pipeline, rollout, stage, up_node};
     use mosec_types::topology::Phase;
 
     use super::*;
-    use crate::fixtures::{model, node_id, pipeline, rollout, stage, up_node};
 
     fn request(pipeline: &str, stage: &str, node: &str) -> proto::LogsRequest {
         proto::LogsRequest {

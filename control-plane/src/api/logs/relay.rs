@@ -239,8 +239,9 @@ impl Drop for LogPublisher {
 
 #[cfg(test)]
 mod tests {
+    use mosec_scheduler::fixtures::node_id;
+
     use super::*;
-    use crate::fixtures::node_id;
 
     fn request(follow: bool, nodes: &[&str]) -> LogRequest {
         LogRequest {

@@ -3,6 +3,9 @@
 use std::time::{Duration, Instant};
 
 use mosec_api::has_lost_args;
+use mosec_scheduler::reconcile::LeaderState;
+use mosec_scheduler::state::format::feature_format;
+use mosec_scheduler::state::{Format, Model};
 use mosec_types::PipelineSpec;
 use mosec_types::feature::{Feature, Features, Unsupported};
 use mosec_types::topology::{Node, NodeHealth};
@@ -11,9 +14,6 @@ use tonic::Status;
 use crate::api::Api;
 use crate::api::forward::Failure;
 use crate::raft::describe::describe_all;
-use crate::reconcile::LeaderState;
-use crate::state::format::feature_format;
-use crate::state::{Format, Model};
 
 /// Time after which a new leader knows the running gateways and agents. They report every second.
 pub(crate) const REPORT_TIME: Duration = Duration::from_secs(2);

@@ -5,6 +5,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use mosec_api::proto;
+use mosec_scheduler::comparison::identical_revision;
+use mosec_scheduler::planner::failures::StartFailures;
+use mosec_scheduler::reconcile::placement::fit::{Fit, UpdateRoom};
+use mosec_scheduler::reconcile::placement::in_place;
+use mosec_scheduler::state::{Model, Rollout, check_routes, check_secrets};
 use mosec_types::topology::{Deployment, Phase};
 use mosec_types::{PipelineSpec, Revision};
 
@@ -14,11 +19,6 @@ use crate::api::forward::Failure;
 use crate::api::refusal::rejection_status;
 use crate::api::spec::parse_spec;
 use crate::api::{Api, secrets};
-use crate::comparison::identical_revision;
-use crate::planner::failures::StartFailures;
-use crate::reconcile::placement::fit::{Fit, UpdateRoom};
-use crate::reconcile::placement::in_place;
-use crate::state::{Model, Rollout, check_routes, check_secrets};
 
 pub(crate) async fn plan(api: &Api, request: &proto::PlanRequest) -> Result<proto::PlanResponse, Failure> {
     let spec = parse_spec(request.spec.clone())?;
@@ -151,12 +151,12 @@ fn canary_warning(spec: &PipelineSpec) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use mosec_scheduler::fixtures::{
+        gpu_stage, model, node_with_gpus, pipeline, placement, rollout, stage, up_node, with_canary,
+    };
     use mosec_types::topology::Placement;
 
     use super::*;
-    use crate::fixtures::{
-        gpu_stage, model, node_with_gpus, pipeline, placement, rollout, stage, up_node, with_canary,
-    };
 
     #[test]
     fn a_plan_fails_only_if_the_deployment_would() {

@@ -3,6 +3,9 @@
 use std::sync::Arc;
 
 use mosec_api::proto;
+use mosec_scheduler::comparison::identical_revision;
+use mosec_scheduler::state::format::THIRD;
+use mosec_scheduler::state::{Command, Outcome, Reply, RevisionRecord, restart_target, rollback_target};
 use mosec_types::feature::Feature;
 use mosec_types::units::to_millis;
 use mosec_types::{PipelineName, Revision};
@@ -13,9 +16,6 @@ use crate::api::cluster::history::check_no_former_history;
 use crate::api::forward::{Failure, parse_dedup, unexpected_reply};
 use crate::api::spec::parse_spec;
 use crate::api::{Api, invalid, origin, secrets};
-use crate::comparison::identical_revision;
-use crate::state::format::THIRD;
-use crate::state::{Command, Outcome, Reply, RevisionRecord, restart_target, rollback_target};
 
 pub(crate) async fn deploy(
     api: &Api,

@@ -1,13 +1,13 @@
 //! API calls that change running pipelines without creating a revision.
 
 use mosec_api::proto;
+use mosec_scheduler::state::Command;
 use mosec_types::Revision;
 use mosec_types::spec::MAX_REPLICAS;
 
 use super::revisions::parse_pipeline;
 use crate::api::forward::Failure;
 use crate::api::{Api, invalid, origin};
-use crate::state::Command;
 
 pub(crate) async fn promote(
     api: &Api,

@@ -4,6 +4,8 @@
 use futures_util::{StreamExt as _, stream};
 use mosec_api::proto;
 use mosec_api::proto::heartbeat_reply::Reply;
+use mosec_scheduler::reconcile::Heartbeat;
+use mosec_scheduler::reports::lease::{AgentSettings, LeaseError};
 use mosec_types::feature::Feature;
 use mosec_types::{Incarnation, NodeId, StageKey, WorkerStatus};
 use tokio::sync::watch;
@@ -13,8 +15,6 @@ use super::traffic;
 use crate::access;
 use crate::api::address::valid_address;
 use crate::api::{Api, ReplyStream, invalid};
-use crate::reconcile::Heartbeat;
-use crate::reports::lease::{AgentSettings, LeaseError};
 
 /// Responds to heartbeats until one is rejected, the node disconnects, its certificate expires, or this process stops.
 pub(crate) async fn respond(

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use mosec_api::proto;
+use mosec_scheduler::reconcile::GatewayReport;
+use mosec_scheduler::reports::gateways::MetricsEndpoint;
 use mosec_types::feature::Feature;
 use mosec_types::key::MAX_KEYS;
 use mosec_types::reach::MAX_UNREACHABLE;
@@ -14,8 +16,6 @@ use tonic::{Request, Response, Status};
 use crate::access;
 use crate::api::address::valid_address;
 use crate::api::{Api, invalid};
-use crate::reconcile::GatewayReport;
-use crate::reports::gateways::MetricsEndpoint;
 
 /// Maximum length of the ID that identifies one run of a gateway process.
 const MAX_RUN_ID_BYTES: usize = 128;

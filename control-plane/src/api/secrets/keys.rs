@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 
 use mosec_api::{MAX_SECRET_BYTES, SecretValue, proto};
+use mosec_scheduler::state::format::THIRD;
+use mosec_scheduler::state::model::secrets::{Sealed, keys_in_use};
+use mosec_scheduler::state::{Command, Model, Rekeyed};
 use mosec_types::SecretName;
 use tonic::Status;
 
@@ -10,9 +13,6 @@ use crate::api::forward::Failure;
 use crate::api::{Api, origin};
 use crate::raft::MemberId;
 use crate::raft::describe::describe_all;
-use crate::state::format::THIRD;
-use crate::state::model::secrets::{Sealed, keys_in_use};
-use crate::state::{Command, Model, Rekeyed};
 
 /// Size of a [`Rekeyed`] in the log without the digits of its value, rounded up.
 const REKEYED_OVERHEAD_BYTES: usize = 256;

@@ -6,14 +6,14 @@ pub(crate) mod values;
 use std::collections::BTreeSet;
 
 use mosec_api::{MAX_SECRET_BYTES, SecretValue, proto};
+use mosec_scheduler::state::model::secrets::Secret;
+use mosec_scheduler::state::{Command, Model, ScopeChange, SecretChange};
 use mosec_types::SecretName;
 use mosec_types::topology::Deployment;
 use tonic::Status;
 
 use super::forward::{Failure, parse_scope};
 use super::{Api, invalid, origin};
-use crate::state::model::secrets::Secret;
-use crate::state::{Command, Model, ScopeChange, SecretChange};
 
 pub(crate) async fn set(
     api: &Api,

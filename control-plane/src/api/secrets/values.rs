@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use mosec_api::proto;
+use mosec_scheduler::state::{Model, check_secrets};
 use mosec_types::topology::Deployment;
 use mosec_types::{NodeId, PipelineSpec, Revision, StageIndex, StageKey, StageSpec};
 use tonic::{Request, Response, Status};
@@ -12,7 +13,6 @@ use crate::access::{self, Caller};
 use crate::api::forward::{Failure, error_status};
 use crate::api::refusal::rejection_status;
 use crate::api::{Api, invalid};
-use crate::state::{Model, check_secrets};
 
 /// Maximum size of the secrets in the variables of a stage. Linux usually allows 2 MiB for all variables and arguments.
 const MAX_VARIABLE_BYTES: usize = 512 * 1024;

@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use mosec_api::proto::topology_update::Change;
 use mosec_api::{RunningChecksum, proto};
+use mosec_scheduler::state::Model;
 use mosec_types::Topology;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::watch::{self, Receiver};
 use tokio_util::sync::CancellationToken;
-
-use crate::state::Model;
 
 /// Maximum number of stored changes. Covers minutes of a large rollout.
 const MAX_CHANGES: usize = 1024;
@@ -173,10 +172,10 @@ fn full_update(topology: &Topology) -> proto::TopologyUpdate {
 #[cfg(test)]
 mod tests {
     use mosec_api::topology_checksum;
+    use mosec_scheduler::fixtures::{RandomChanges, model, up_node};
+    use mosec_scheduler::reconcile::placement::next_placement;
 
     use super::*;
-    use crate::fixtures::{RandomChanges, model, up_node};
-    use crate::reconcile::placement::next_placement;
 
     fn cache_with_versions(versions: impl IntoIterator<Item = u64>) -> WatchCache {
         let watch_cache = WatchCache::default();

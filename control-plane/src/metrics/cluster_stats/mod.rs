@@ -2,13 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use mosec_scheduler::reconcile::placement::placed_counts;
+use mosec_scheduler::reports::lease::Leases;
+use mosec_scheduler::state::{Model, Outcome, Rollout};
 use mosec_telemetry::saturating_i64;
 use mosec_types::topology::{Node, NodeHealth, Phase, Placement};
 use mosec_types::{NodeId, PipelineName, ReplicaId, Revision, StageKey, WorkerState};
-
-use crate::reconcile::placement::placed_counts;
-use crate::reports::lease::Leases;
-use crate::state::{Model, Outcome, Rollout};
 
 /// Number of items in each state.
 type Counts = BTreeMap<&'static str, i64>;

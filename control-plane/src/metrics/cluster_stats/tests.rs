@@ -1,13 +1,13 @@
 use std::time::Instant;
 
+use mosec_scheduler::fixtures::{
+    deploy, model, new_leases, node, pipeline, placement, rollout, stage, up_node, worker,
+};
+use mosec_scheduler::state::{Command, Origin, Proposal, apply};
 use mosec_types::Incarnation;
 use mosec_types::WorkerState::{BackOff, Draining, Ready, Starting};
 
 use super::*;
-use crate::fixtures::{
-    deploy, model, new_leases, node, pipeline, placement, rollout, stage, up_node, worker,
-};
-use crate::state::{Command, Origin, Proposal, apply};
 
 /// Returns the states with at least one item.
 fn non_zero(counts: &Counts) -> Vec<(&'static str, i64)> {
@@ -98,7 +98,7 @@ impl TestLog {
 #[test]
 fn rollouts_are_counted_once_when_they_end() {
     let mut log = TestLog::default();
-    log.0.format = crate::state::Formats::BUILD.max;
+    log.0.format = mosec_scheduler::state::Formats::BUILD.max;
     let mut active = ActiveRollouts::new(&log.0);
     let first = log.deploy();
     assert_eq!(active.take_finished(&log.0), []);

@@ -3,6 +3,7 @@
 use std::io::Cursor;
 use std::sync::Arc;
 
+use mosec_scheduler::state::{Formats, Model, Reply, apply};
 use openraft::storage::{RaftStateMachine, Snapshot};
 use openraft::{AnyError, Entry, EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::Mutex;
@@ -14,7 +15,6 @@ use crate::raft::codec::{self, CodecError};
 use crate::raft::{
     LogId, SnapshotMeta, StorageError, StorageIOError, StoredMembership, TypeConfig, format_of,
 };
-use crate::state::{Formats, Model, Reply, apply};
 
 /// Why the state could not be restored.
 #[derive(Debug, thiserror::Error)]

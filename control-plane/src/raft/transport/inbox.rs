@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mosec_scheduler::state::{FormatError, Formats};
 use openraft::Entry;
 use openraft::error::{Fatal, InstallSnapshotError, RaftError};
 use openraft::raft::{
@@ -14,7 +15,6 @@ use crate::raft::describe::Position;
 use crate::raft::leader_contact::LeaderContact;
 use crate::raft::recovery::{MessageDecision, Recovery};
 use crate::raft::{LogId, MemberId, Raft, StoredMembership, TypeConfig, Vote, codec, format_of};
-use crate::state::{FormatError, Formats};
 
 /// Passes messages to this member's Raft instance, and records contact with leaders for the election timing. Rejects
 /// messages that the member must not handle before it is in sync. Cheap to clone.

@@ -8,6 +8,8 @@ use std::time::Duration;
 use mosec_api::raft::raft_client::RaftClient;
 use mosec_api::raft::{Addressing, DescribeRequest, RaftReply, RaftRequest, SnapshotChunk};
 use mosec_api::{MAX_MESSAGE_BYTES, is_revoked, with_cause};
+use mosec_scheduler::state::Format;
+use mosec_scheduler::state::format::FIRST;
 use openraft::BasicNode;
 use openraft::error::{
     InstallSnapshotError, NetworkError, PayloadTooLarge, RPCError, RaftError, RemoteError, Timeout,
@@ -28,8 +30,6 @@ use crate::raft::describe::{DESCRIBE_TIMEOUT, DescribeMember, Description};
 use crate::raft::leader_contact::LeaderContact;
 use crate::raft::peers::Peers;
 use crate::raft::{MemberId, TypeConfig, codec, format_of};
-use crate::state::Format;
-use crate::state::format::FIRST;
 
 /// Delay before an unreachable member is tried again. Short, because a member is often reachable again after one or
 /// two heartbeats.

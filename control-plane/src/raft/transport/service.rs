@@ -6,6 +6,8 @@ use std::sync::Arc;
 use mosec_api::raft::{
     Addressing, DescribeReply, DescribeRequest, RaftReply, RaftRequest, SnapshotChunk, raft_server,
 };
+use mosec_scheduler::state::Model;
+use mosec_scheduler::state::format::BUILD;
 use openraft::error::RaftError;
 use openraft::raft::InstallSnapshotRequest;
 use serde::Serialize;
@@ -17,8 +19,6 @@ use super::inbox::Inbox;
 use crate::raft::codec::CodecError;
 use crate::raft::describe::Description;
 use crate::raft::{MemberId, TypeConfig, codec};
-use crate::state::Model;
-use crate::state::format::BUILD;
 
 /// Checks and decodes messages from other members, and passes them to this member's [`Inbox`].
 pub struct RaftService {

@@ -14,7 +14,7 @@ pub use self::secrets::{SECRET_USER, Secret};
 use crate::checker::{Call, Sequential, Verdict, check};
 
 /// Number of revisions that are kept for each pipeline.
-const MAX_REVISIONS: usize = mosec_control_plane::state::model::revision_log::MAX_RECORDS;
+const MAX_REVISIONS: usize = mosec_scheduler::state::model::revision_log::MAX_RECORDS;
 /// Initial share of a canary, in percent of the requests.
 pub const CANARY_WEIGHT: u32 = 10;
 /// Step limit of the search. A valid history with a few hundred calls needs a few thousand steps.

@@ -9,6 +9,11 @@ const QUIET_LIBRARIES: &str = "openraft=off,sled=warn,quinn=warn,rustls=warn,h2=
 
 /// The target that a module had in a release, and its target now. Filters with the first one keep selecting the module.
 const MOVED_TARGETS: &[(&str, &str)] = &[
+    (
+        "mosec_control_plane::reconcile::reconciler",
+        "mosec_control_plane::leader::reconciler",
+    ),
+    ("mosec_control_plane::reports", "mosec_scheduler::reports"),
     ("mosec_shm_ring::system", "mosec_os"),
     ("mosec_wire::control", "mosec_api"),
     ("mosec_wire::http", "mosec_tls::http"),

@@ -9,6 +9,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use mosec_api::{Call as _, Service, proto, with_cause};
+use mosec_scheduler::reconcile::{AuthorityReport, LeaderState};
+use mosec_scheduler::state::model::tokens;
+use mosec_scheduler::state::{Command, Model, member_account};
 use mosec_telemetry::now_unix_ms;
 use mosec_tls::{Authorities, CONSOLE_ACCOUNT, ClusterCa, Fingerprint, Identity, Role};
 use mosec_types::RotationStep;
@@ -23,9 +26,6 @@ use crate::access;
 use crate::api::forward::Failure;
 use crate::api::pipelines::features;
 use crate::api::{Api, invalid, origin};
-use crate::reconcile::{AuthorityReport, LeaderState};
-use crate::state::model::tokens;
-use crate::state::{Command, Model, member_account};
 
 /// Time limit for a member to store the new key.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(2);

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mosec_scheduler::state::{Format, Formats};
 use openraft::{BasicNode, Membership};
 
 use crate::raft::describe::{Description, Position};
 use crate::raft::peers::are_majority;
 use crate::raft::{LogId, MemberId};
-use crate::state::{Format, Formats};
 
 /// Maximum number of members. Seven members tolerate three failures. More members would slow down writes, which wait
 /// for a majority.

@@ -1,6 +1,7 @@
+use mosec_scheduler::state::{Format, Formats};
+
 use super::*;
 use crate::raft::{StoredMembership, Vote, log_id};
-use crate::state::{Format, Formats};
 
 fn membership(voters: &[&[MemberId]], learners: &[MemberId]) -> Membership<MemberId, BasicNode> {
     let sets: Vec<BTreeSet<_>> = voters.iter().map(|set| set.iter().copied().collect()).collect();

@@ -8,6 +8,7 @@ use std::fmt::Debug;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
+use mosec_scheduler::state::{FormatError, Formats};
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{AnyError, Entry, ErrorSubject, ErrorVerb, LogState, OptionalSend, RaftLogReader};
 use serde::de::DeserializeOwned;
@@ -19,7 +20,6 @@ use super::kv::{Change, KvError, LogKv, MetaKey, REMEDY};
 use super::log_writer::{Job, run_as_task, run_on_thread};
 use crate::raft::codec::{self, CodecError};
 use crate::raft::{LogId, MemberId, StorageError, StorageIOError, TypeConfig, Vote, format_of};
-use crate::state::{FormatError, Formats};
 
 /// Maximum total size of the entries in a replication request. The first entry is always sent, even if it is larger.
 const REPLICATION_BYTES: usize = 1024 * 1024;

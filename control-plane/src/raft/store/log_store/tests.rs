@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use mosec_scheduler::state::{Command, Proposal};
 use mosec_types::{Incarnation, NodeId};
 use openraft::storage::{RaftLogStorageExt, RaftStateMachine};
 use openraft::testing::{StoreBuilder, Suite};
@@ -15,7 +16,6 @@ use crate::raft::store::memory_kv::MemoryKv;
 use crate::raft::store::sled_kv::SledKv;
 use crate::raft::store::snapshot::SnapshotDir;
 use crate::raft::store::state_machine::{Snapshots, StateMachine};
-use crate::state::{Command, Proposal};
 
 fn owner() -> Owner {
     Owner {
