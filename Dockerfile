@@ -34,6 +34,7 @@ COPY crates/files/Cargo.toml crates/files/
 COPY crates/jobs/Cargo.toml crates/jobs/
 COPY crates/link/Cargo.toml crates/link/
 COPY crates/os/Cargo.toml crates/os/
+COPY crates/provision/Cargo.toml crates/provision/
 COPY crates/scheduler/Cargo.toml crates/scheduler/
 COPY crates/shm-ring/Cargo.toml crates/shm-ring/
 COPY crates/telemetry/Cargo.toml crates/telemetry/

@@ -2,7 +2,7 @@
 
 # Each run of mypy has its own cache, because other options would make a shared one invalid.
 MYPY := $(BIN)/mypy --strict --cache-dir .mypy_cache
-TYPED := .ci/*.py node-agent/python/mosec_installer node-agent/python/mosec_downloader tests/skips/skip_guard.py \
+TYPED := .ci/*.py crates/provision/python/mosec_installer crates/provision/python/mosec_downloader tests/skips/skip_guard.py \
   $(shell find tests/kit tests/releases bench/resilience -name '*.py' ! -name 'test_*' ! -name conftest.py)
 # For code whose packages are in other environments.
 WITHOUT_PACKAGES := --follow-imports=silent --ignore-missing-imports

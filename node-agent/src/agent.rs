@@ -8,6 +8,9 @@ use std::time::Duration;
 use mosec_api::PeerExchange;
 use mosec_dispatch::Registry;
 use mosec_link::transport::Arenas;
+use mosec_provision::code::CodeStore;
+use mosec_provision::model_files::ModelStore;
+use mosec_provision::secrets::SecretStore;
 use mosec_shm_ring::{Arena, ArenaStats, SegmentError};
 use mosec_telemetry::{MetricsRegistry, raise_open_file_limit};
 use mosec_types::load::LoadReport;
@@ -19,16 +22,13 @@ use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::code::CodeStore;
 use crate::config::Config;
 use crate::gpus::{Device, GpuMetrics};
 use crate::host::usage::UsageMetrics;
 use crate::logs::WorkerLogs;
 use crate::metrics::AgentMetrics;
-use crate::model_files::ModelStore;
 use crate::pool::Pool;
 use crate::pool::credit_windows::Windows;
-use crate::secrets::SecretStore;
 use crate::status::StatusBoard;
 
 /// A node agent. Clones share its state.

@@ -10,6 +10,10 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Parser;
 use mosec_api::{JoinTarget, load_or_join, parse_address};
+use mosec_provision::inherited_env::{InheritedEnv, parse_pattern};
+use mosec_provision::isolation::{Isolation, Mode};
+use mosec_provision::model_files::parse_s3_prefix;
+use mosec_provision::{isolation, secrets};
 use mosec_shm_ring::ShmBackend;
 use mosec_telemetry::traces::TraceOptions;
 use mosec_telemetry::{Program, create_runtime, stop_on_signal};
@@ -21,11 +25,8 @@ use crate::cluster::service;
 use crate::config::Config;
 use crate::gpus::{self, parse_gpu};
 use crate::host::claim::HostResources;
-use crate::host::inherited_env::{InheritedEnv, parse_pattern};
-use crate::isolation::{self, Isolation, Mode};
 use crate::logs::LogLimits;
-use crate::model_files::parse_s3_prefix;
-use crate::{host, old_names, secrets};
+use crate::{host, old_names};
 
 /// Label that shows whether a node isolates pipelines. Nodes with `--isolation off` do not get it.
 const ISOLATION_LABEL: &str = "isolation";

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use mosec_provision::inherited_env::InheritedEnv;
+use mosec_provision::isolation::Isolation;
 use mosec_shm_ring::ArenaConfig;
 use mosec_telemetry::ServiceMetricsConfig;
 use mosec_telemetry::traces::Tracer;
 use mosec_types::NodeId;
 
 use crate::gpus::Device;
-use crate::host::inherited_env::InheritedEnv;
-use crate::isolation::Isolation;
 use crate::logs::LogLimits;
 
 /// Settings of a node agent.

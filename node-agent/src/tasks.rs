@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use mosec_dispatch::{Links, Target, TargetId};
+use mosec_provision::code;
+use mosec_provision::secrets::SecretStore;
 use mosec_telemetry::saturating_i64;
 use mosec_types::peers::Pressure;
 use mosec_types::{StageKey, Topology, recent};
@@ -19,8 +21,7 @@ use crate::host::usage::{Meter, SCHEDULE_STEP, Schedule};
 use crate::pool::credit_windows::Upstream;
 use crate::pool::queue::PoolTarget;
 use crate::pool::rooms::Rooms;
-use crate::secrets::SecretStore;
-use crate::{code, gpus, reconcile};
+use crate::{gpus, reconcile};
 
 /// Interval of [`Agent::run_maintenance`].
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);

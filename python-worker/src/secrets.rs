@@ -3,7 +3,7 @@
 
 use std::sync::OnceLock;
 
-use mosec_node_agent::{Mask, mask_of_this_worker};
+use mosec_provision::secrets::{Mask, mask_of_this_worker};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;

@@ -17,6 +17,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("api", "types files tls"),
     ("telemetry", "types os tls"),
     ("jobs", "types files os tls"),
+    ("provision", "types files os bundle tls api telemetry"),
     ("scheduler", "types tls"),
     ("dispatch", "types link telemetry"),
     (
@@ -25,7 +26,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "node-agent",
-        "types files commit os shm-ring bundle tls link api telemetry dispatch",
+        "types files commit os shm-ring bundle tls link api telemetry provision dispatch",
     ),
     (
         "control-plane",
@@ -33,11 +34,11 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "mosectl",
-        "types files commit os bundle tls api telemetry jobs scheduler gateway node-agent control-plane",
+        "types files commit os bundle tls api telemetry jobs provision scheduler gateway node-agent control-plane",
     ),
     (
         "python",
-        "types files commit os shm-ring telemetry scheduler dispatch gateway node-agent control-plane mosectl",
+        "types files commit os shm-ring telemetry provision scheduler dispatch gateway node-agent control-plane mosectl",
     ),
     ("tests", "types os tls api"),
     ("bench-axum", ""),

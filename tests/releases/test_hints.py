@@ -28,7 +28,7 @@ OWNERS = {
     "mosectl/src/commands/explain": ["mosectl explain", *DAEMONS, SCRIPT],
     "mosectl/src/commands/identity/revoke.rs": ["mosectl revoke"],
     "mosectl/src/deploy": DEPLOY,
-    "node-agent/python": ["mosec-node-agent"],
+    "crates/provision": ["mosec-node-agent"],
     "node-agent/src": ["mosec-node-agent"],
     "python-worker/python": [SCRIPT],
     "python-worker/src": [SCRIPT],

@@ -29,7 +29,7 @@ def _links(commands: list[str]) -> str:
 
 def inherited() -> str:
     """Returns the variables that agents pass on. No command prints them, so they come from the source."""
-    source = (ROOT / "node-agent/src/host/inherited_env.rs").read_text()
+    source = (ROOT / "crates/provision/src/inherited_env.rs").read_text()
     lists = dict(re.findall(r"const (\w+): &\[&str\] = &\[(.*?)\];", source, re.DOTALL))
     groups = re.findall(r"// (.+)\n([^/]+)", lists["WORKERS"])
     groups.append(("Only for the installation of packages, because they may contain passwords", lists["INSTALLERS"]))

@@ -151,7 +151,7 @@ fn load_keyring(file: Option<&Path>, data_dir: Option<&Path>) -> anyhow::Result<
 
 /// Warns of the variables that protect `python server.py`, because users may expect them to protect a cluster, too.
 fn warn_of_ignored_keys() {
-    for name in [mosec_node_agent::KEYS_VARIABLE, "MOSEC_KEYS_FILE"] {
+    for name in [mosec_provision::inherited_env::KEYS_VARIABLE, "MOSEC_KEYS_FILE"] {
         if std::env::var_os(name).is_some() {
             print_to_stderr(&format!(
                 "warning: a cluster ignores {name}: create keys with `mosectl key create`, and deploy with \

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
-use mosec_node_agent::{
+use mosec_provision::model_files::{
     allows_other_downloads, cache_warnings, find_pin, local_dir, model_dir_variable, path_warning,
 };
 use mosec_types::spec::ModelKind;

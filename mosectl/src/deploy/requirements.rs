@@ -5,7 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
-use mosec_node_agent::{InheritedEnv, RequirementInputs, Requirements};
+use mosec_provision::code::{RequirementInputs, Requirements};
+use mosec_provision::inherited_env::InheritedEnv;
 use mosec_types::PipelineSpec;
 use mosec_types::requirements::{REINSTALL_COMMENT, hide_passwords, may_use_source};
 use mosec_types::spec::conda::{WORKER_PYTHONS, allows_python, python_versions};

@@ -120,7 +120,7 @@ impl LocalCluster {
             config.python.clone_from(&options.python);
             config.tracer.clone_from(&tracer);
             // Workers inherit all variables, because the user who starts the cluster also wrote the code that it runs.
-            config.inherited_env = mosec_node_agent::InheritedEnv::All;
+            config.inherited_env = mosec_provision::inherited_env::InheritedEnv::All;
             config.log_limits = Some(mosec_node_agent::LogLimits::default());
             let agent = mosec_node_agent::Options {
                 // All parts start and stop together, so there is no need to store the topology.

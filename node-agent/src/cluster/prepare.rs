@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use mosec_api::Preparations;
+use mosec_provision::code;
+use mosec_provision::code::PreparedCode;
+use mosec_provision::model_files::{Access, View};
 use mosec_types::worker::trim_error;
 use mosec_types::{PipelineSpec, ReplicaId, StageKey, Topology};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::agent::Agent;
-use crate::code::{self, PreparedCode};
-use crate::model_files::{Access, View};
 
 /// Failures in a row after which the leader learns of the error, as for the start of a replica.
 const MAX_FAILURES: u32 = 3;

@@ -15,6 +15,10 @@ use mosec_api::{
 use mosec_dispatch::{DispatchMetrics, Links, Registry};
 use mosec_files::temp::LockedDir;
 use mosec_link::transport::{ListenerConfig, QuicConnector, QuicListener, ResetSecret, Settings};
+use mosec_provision::code::{CodeStore, FetchBundle};
+use mosec_provision::isolation::Isolation;
+use mosec_provision::model_files::{ModelStore, ModelStoreConfig};
+use mosec_provision::secrets::{FetchSecrets, FilesRoot, NodeKey, SecretError, SecretStore};
 use mosec_telemetry::{Admin, register_identity, register_process};
 use mosec_tls::{LiveIdentity, Role};
 use mosec_types::reach::MAX_UNREACHABLE;
@@ -29,15 +33,11 @@ use crate::cluster::health::{HEARTBEAT_INTERVAL, check_health, register_lease};
 use crate::cluster::leave::Departure;
 use crate::cluster::prepare::prepare_stages;
 use crate::cluster::registration::keep_registered;
-use crate::code::{CodeStore, FetchBundle};
 use crate::config::Config;
 use crate::host::claim::{DataDir, HostResources};
 use crate::host::memory_limit::prepare_memory_limits;
-use crate::isolation::Isolation;
 use crate::logs::publish_logs;
-use crate::model_files::ModelStore;
 use crate::pool::credit_windows::Upstream;
-use crate::secrets::{FetchSecrets, FilesRoot, NodeKey, SecretError, SecretStore};
 use crate::upstream::server::serve_link;
 
 /// Maximum number of log requests that wait. Members of the control plane repeat the requests that exceed it.
@@ -166,7 +166,14 @@ impl Service {
             code_dir.join("model-files"),
             agent.metrics.model_cache_bytes.clone(),
         );
-        let models = ModelStore::open(&models_dir, &agent.config, control.clone(), bytes);
+        let models_config = ModelStoreConfig {
+            cache_bytes: agent.config.model_cache_bytes,
+            is_isolated: agent.config.isolation.is_some(),
+            python: agent.config.python.clone(),
+            inherited_env: agent.config.inherited_env.clone(),
+            s3_credentials_for: agent.config.s3_credentials_for.clone(),
+        };
+        let models = ModelStore::open(&models_dir, models_config, control.clone(), bytes);
         agent.models =
             Some(models.with_context(|| format!("cannot use the directory {}", models_dir.display()))?);
         agent.secrets = Some(secrets);

@@ -3,7 +3,6 @@
 mod cgroup;
 pub(crate) mod claim;
 mod idle;
-pub(crate) mod inherited_env;
 pub(crate) mod memory_guard;
 pub(crate) mod memory_limit;
 pub(crate) mod oom;

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use mosec_api::proto;
 use mosec_api::proto::OutputStream;
+use mosec_provision::isolation;
 use mosec_telemetry::{atomic_pieces, log_timestamp, logs_are_json, now_unix_ms};
 use mosec_types::{NodeId, PipelineName};
 use parking_lot::Mutex;
@@ -31,7 +32,6 @@ pub use self::store::LogLimits;
 pub(crate) use self::store::ReplicaKey;
 use self::store::{LogReader, LogStore};
 use self::tail::Tail;
-use crate::isolation;
 
 /// Maximum size of one read from a pipe. A pipe can contain 64 KiB.
 const READ_BYTES: usize = 8 * 1024;

@@ -6,10 +6,10 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::StatusCode;
+use mosec_provision::secrets::Mask;
 use mosec_telemetry::{MetricsRegistry, ReplicaMetrics, Source};
 
 use crate::pool::worker::engine::Engine;
-use crate::secrets::Mask;
 
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);

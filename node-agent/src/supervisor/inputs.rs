@@ -2,14 +2,16 @@
 
 use std::sync::Arc;
 
+use mosec_provision::code::{CodeError, PreparedCode};
+use mosec_provision::isolation::Sandbox;
+use mosec_provision::model_files::{OFFLINE_HINT, View, cache_warnings};
+use mosec_provision::secrets::ProcessSecrets;
+use mosec_provision::{code, isolation};
+
 use super::model_files::Models;
 use super::progress::StartReport;
 use super::replica::Replica;
 use super::run_end::RunEnd;
-use crate::code::{self, CodeError, PreparedCode};
-use crate::isolation::{self, Sandbox};
-use crate::model_files::{OFFLINE_HINT, View, cache_warnings};
-use crate::secrets::ProcessSecrets;
 
 /// The files and limits of a process and its forks. Their directories stay until this is dropped.
 pub(super) struct Inputs {

@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use mosec_provision::model_files::{Access, View, model_dir_variable};
+use mosec_provision::secrets::StageSecrets;
 use mosec_types::StartPhase;
 use tokio::process::Command;
 
 use super::progress::StartReport;
 use super::replica::Replica;
-use crate::model_files::{Access, View, model_dir_variable};
-use crate::secrets::StageSecrets;
 
 /// The model files of a replica.
 #[derive(Default)]

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use mosec_dispatch::retry::WorkerEnd;
+use mosec_provision::secrets::Mask;
 use mosec_shm_ring::{Family, METRICS_SOCKET_VARIABLE, SOCKET_DIR_VARIABLE};
 use mosec_types::feature::Feature;
 use mosec_types::spec::PythonSource;
@@ -30,7 +31,6 @@ use crate::host::memory_limit::{MemoryLimit, limit_memory};
 use crate::host::oom::{CHECK_INTERVAL, CgroupMonitor, KillReason};
 use crate::logs::LogCapture;
 use crate::pool::worker::turns::OpenLimits;
-use crate::secrets::Mask;
 
 /// Variable that makes a worker log text instead of JSON, although its output is a pipe. Same as in `log.py`.
 const READABLE_LOGS: &str = "MOSEC_INTERNAL_READABLE_LOGS";

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use mosec_provision::secrets::{SecretError, StageSecrets};
 use mosec_types::{SecretName, StartPhase};
 
 use super::progress::StartReport;
 use super::replica::Replica;
-use crate::secrets::{SecretError, StageSecrets};
 
 /// Pause between two calls to a control plane that is unavailable. Each call tries all members.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mosec_provision::model_files::LocalModels;
 use mosec_types::Topology;
 use tokio::sync::watch;
 
@@ -10,7 +11,6 @@ use super::worker_metrics::MetricsReceiver;
 use crate::agent::Agent;
 use crate::host::memory_guard::MemoryGuard;
 use crate::host::oom::Cgroups;
-use crate::model_files::LocalModels;
 
 /// The state that only the supervisors of a node share.
 pub(crate) struct Shared {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_os::is_portable;
+use mosec_provision::secrets::Mask;
 use mosec_telemetry::{MetricsRegistry, ReplicaMetrics, ReplicaTotals, Source};
 use mosec_types::{ReplicaId, StageKey};
 use parking_lot::Mutex;
@@ -21,7 +22,6 @@ use tokio::sync::Mutex as AsyncMutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::engine_metrics::{Labels, MAX_PAGE_BYTES};
-use crate::secrets::Mask;
 
 /// A process that is killed may leave a page without this line.
 const END_OF_PAGE: &str = "# EOF\n";

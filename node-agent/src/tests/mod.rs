@@ -16,4 +16,4 @@ mod stream;
 mod turns;
 mod upstream;
 
-pub(crate) use harness::{TestNode, key, node_entry, spec_with_routes, topology, within};
+pub(crate) use harness::{TestNode, key, node_entry, spec_with_routes, within};

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use mosec_gateway::parse_key_list;
-use mosec_node_agent::KEYS_VARIABLE;
+use mosec_provision::inherited_env::KEYS_VARIABLE;
 use mosec_types::KeySet;
 
 /// Reads the keys from `file`, or without a file from the environment.

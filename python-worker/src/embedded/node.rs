@@ -67,7 +67,7 @@ impl LocalNode {
         let mut config = mosec_node_agent::Config::new(node.clone());
         config.service_metrics = service;
         // Workers inherit all environment variables, as in the original MOSEC.
-        config.inherited_env = mosec_node_agent::InheritedEnv::All;
+        config.inherited_env = mosec_provision::inherited_env::InheritedEnv::All;
         config.forward_grace = forward_grace;
         config.tracer.clone_from(&tracer);
         // The gateway in this process stops first, so the agent need not wait for further batches.

@@ -89,7 +89,7 @@ def get(monkeypatch, tmp_path, certificate):
     for name in list(os.environ):
         if name.startswith(("HF_", "HUGGING", "SSL_")) or name.upper().endswith(("_PROXY", "_CA_BUNDLE")):
             monkeypatch.delenv(name)
-    monkeypatch.syspath_prepend(ROOT / "node-agent/python")
+    monkeypatch.syspath_prepend(ROOT / "crates/provision/python")
     module = importlib.import_module("mosec_downloader.hub")
     monkeypatch.setattr("mosec_downloader.retries._PAUSES", ())
 

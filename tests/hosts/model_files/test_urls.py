@@ -103,7 +103,7 @@ def web():
 @pytest.fixture
 def download(store, tmp_path, monkeypatch):
     """Runs the downloader in this process. The function pins an entry once, and returns its files."""
-    monkeypatch.syspath_prepend(ROOT / "node-agent/python")
+    monkeypatch.syspath_prepend(ROOT / "crates/provision/python")
     main = importlib.import_module("mosec_downloader.main")
     monkeypatch.setattr("mosec_downloader.retries._PAUSES", (0, 0))
 

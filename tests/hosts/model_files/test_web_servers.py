@@ -37,7 +37,7 @@ def server():
 @pytest.fixture
 def download(server, tmp_path, monkeypatch):
     """The function returns the files. The server repeats the last of its responses."""
-    monkeypatch.syspath_prepend(ROOT / "node-agent/python")
+    monkeypatch.syspath_prepend(ROOT / "crates/provision/python")
     main = importlib.import_module("mosec_downloader.main")
     monkeypatch.setattr("mosec_downloader.retries._PAUSES", (0, 0))
     monkeypatch.setenv("no_proxy", "*")

@@ -3,7 +3,7 @@
 import os
 import traceback
 
-# node-agent/src/model_files/offline.rs has the hint for engines, and the same variables.
+# crates/provision/src/model_files/offline.rs has the hint for engines, and the same variables.
 _HINT = (
     "a stage with `model_files` is offline: list each repository, revision and file there (a kernel as "
     "kernels/OWNER/NAME), and load it without `local_dir`, `cache_dir` or `force_download`; or set "
