@@ -1,6 +1,5 @@
 //! Decides whether a replica leaves the repeat of a job to the others (ADR 82). Pure.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use mosec_types::RequestId;
@@ -16,7 +15,8 @@ const RETURN_TIME: Duration = Duration::from_secs(60);
 const RESTART_TIME: Duration = Duration::from_secs(1800);
 /// Time for which failed repeats keep others away. It is short, because one bad job may have caused them all.
 const SUSPICION_TIME: Duration = Duration::from_secs(10);
-const MAX_REMEMBERED_JOBS: usize = 256;
+/// Replaces [`MIN_FAILURES`] for repeats that are likely bad. If 30 % of the jobs are bad, one run in a thousand ends such a series.
+const MIN_FAILURES_AMONG_BAD_JOBS: u32 = 15;
 
 /// A run of a job that has failed before.
 #[derive(Clone, Copy)]
@@ -30,9 +30,10 @@ pub(crate) struct Repeat {
 /// The state of one replica since its last success.
 #[derive(Default)]
 pub(super) struct Detour {
-    failed_repeats: u32,
-    /// The jobs of those repeats, newest first.
-    failed_jobs: VecDeque<RequestId>,
+    /// The jobs whose repeats have failed, up to [`MIN_FAILURES_AMONG_BAD_JOBS`].
+    failed_repeats: Vec<RequestId>,
+    /// The number of all failures, as of the last of those repeats.
+    failures: u32,
     suspected_until: Option<Instant>,
     /// When it was last in doubt and another was not. The last replica to come into doubt therefore takes the repeats.
     avoided_at: Option<Instant>,
@@ -42,10 +43,11 @@ pub(super) struct Detour {
 impl Detour {
     /// `other_failures`: those of other requests since the last success.
     pub(super) fn record_failed_repeat(&mut self, job: RequestId, other_failures: u32, now: Instant) {
-        self.failed_repeats = self.failed_repeats.saturating_add(1);
-        self.failed_jobs.truncate(MAX_REMEMBERED_JOBS - 1);
-        self.failed_jobs.push_front(job);
-        if self.failed_repeats.saturating_add(other_failures) >= MIN_FAILURES {
+        if self.failures < MIN_FAILURES_AMONG_BAD_JOBS {
+            self.failed_repeats.push(job);
+            self.failures = other_failures.saturating_add(self.failed_repeats.len() as u32);
+        }
+        if self.failures >= MIN_FAILURES {
             self.suspected_until = Some(now + SUSPICION_TIME);
         }
     }
@@ -83,7 +85,10 @@ impl Detour {
 
     /// Among many bad jobs, healthy replicas often fail several runs in a row. They would idle if they closed each time.
     fn is_risky_for(&self, repeat: Repeat, now: Instant) -> bool {
-        self.is_suspected(now) && (!repeat.is_likely_bad || self.failed_jobs.contains(&repeat.job))
+        let is_explained = repeat.is_likely_bad
+            && self.failures < MIN_FAILURES_AMONG_BAD_JOBS
+            && !self.failed_repeats.contains(&repeat.job);
+        self.is_suspected(now) && !is_explained
     }
 
     /// Returns when the replica opens again, if it is closed.

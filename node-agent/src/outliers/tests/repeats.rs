@@ -203,7 +203,7 @@ fn broken_replicas_fail_no_good_job_among_bad_ones() {
 }
 
 #[test]
-fn a_job_that_is_likely_bad_only_avoids_a_replica_that_has_failed_its_own_repeat() {
+fn a_job_that_is_likely_bad_avoids_a_replica_that_has_failed_its_own_repeat_or_many_runs() {
     let (mut outliers, now) = (Outliers::default(), Instant::now());
     fail_thrice(&mut outliers, 0, Verdict::FailedRepeat(JOB), now);
     for (job, is_diverted) in [(JOB, true), (OTHER_REPEAT.job, false)] {
@@ -213,4 +213,12 @@ fn a_job_that_is_likely_bad_only_avoids_a_replica_that_has_failed_its_own_repeat
         };
         assert_eq!(outliers.divert_repeat(ReplicaId(0), repeat, now), is_diverted);
     }
+    for _ in 0..4 {
+        fail_thrice(&mut outliers, 0, Verdict::FailedRepeat(JOB), now);
+    }
+    let repeat = Repeat {
+        is_likely_bad: true,
+        ..OTHER_REPEAT
+    };
+    assert!(outliers.divert_repeat(ReplicaId(0), repeat, now));
 }
