@@ -4,7 +4,7 @@ use mosec_types::peers::{StrictTally, Tally};
 use tokio::time::Instant;
 
 use super::contrast::Contrast;
-use super::probation::Probation;
+use super::probation::{Others, Probation};
 use super::reference::Comparison;
 use super::suspicion::Suspicion;
 use super::{Attempt, Ejection, Fault, REFUSAL};
@@ -13,8 +13,16 @@ use super::{Attempt, Ejection, Fault, REFUSAL};
 #[derive(Clone, Copy)]
 pub(super) struct StageResults {
     pub(super) everywhere: StrictTally,
-    /// The part of the reference that other nodes have reported. `None` unless one of them could take requests.
-    pub(super) other_nodes: Option<Tally>,
+    /// The part that other nodes have reported.
+    pub(super) other_nodes: StrictTally,
+    /// Whether one of those could take requests.
+    pub(super) has_other_offer: bool,
+}
+
+impl StageResults {
+    fn remote_reference(self) -> Option<Tally> {
+        self.has_other_offer.then_some(self.other_nodes.reference)
+    }
 }
 
 #[derive(Default)]
@@ -34,7 +42,7 @@ impl Flakiness {
         self.suspicion.record(
             false,
             stage.everywhere.since(self.counted).reference,
-            stage.other_nodes,
+            stage.remote_reference(),
         );
         if let Some(probation) = &mut self.probation {
             probation.record_success(now);
@@ -49,14 +57,15 @@ impl Flakiness {
         stage: StageResults,
         now: Instant,
     ) -> StrictTally {
-        let others = stage.everywhere.since(self.counted);
-        self.suspicion.record(true, others.reference, stage.other_nodes);
+        let reference = stage.everywhere.since(self.counted).reference;
+        self.suspicion.record(true, reference, stage.remote_reference());
         self.last_fault = Some(fault);
         // A probation has to see each bad input that moves to another replica.
+        let others = self.others(stage);
         match &mut self.probation {
-            Some(probation) => probation.record_failure(attempt, fault, others.all, now),
+            Some(probation) => probation.record_failure(attempt, fault, others, now),
             None if self.suspicion.is_raised() => {
-                self.probation = Some(Probation::new(fault, others.all, now));
+                self.probation = Some(Probation::new(fault, others, now));
             }
             None => {}
         }
@@ -69,6 +78,13 @@ impl Flakiness {
     /// Records a failure that is no evidence against this replica.
     pub(super) fn record_bad_input(&mut self, stage: StageResults) -> StrictTally {
         self.count(Tally::FAILURE, stage)
+    }
+
+    fn others(&self, stage: StageResults) -> Others {
+        Others {
+            everywhere: stage.everywhere.since(self.counted).all,
+            on_other_nodes: stage.other_nodes.all,
+        }
     }
 
     fn count(&mut self, result: Tally, stage: StageResults) -> StrictTally {
@@ -91,11 +107,12 @@ impl Flakiness {
             let reference = stage.everywhere.since(self.counted).reference;
             self.contrast.update(self.counted.all, reference, now);
         }
+        let others = self.others(stage);
         let Some(probation) = &mut self.probation else {
             return;
         };
-        probation.review(stage.everywhere.since(self.counted).all, may_rest, now);
-        let is_refuted = probation.is_refuted();
+        probation.review(others, may_rest, now);
+        let is_refuted = probation.is_refuted(stage.has_other_offer);
         let has_recovered = match probation.ejection {
             Some(_) => is_refuted,
             None => self.suspicion.is_cleared(),
@@ -120,7 +137,7 @@ impl Flakiness {
     /// As in [`Diagnosis::flaky`](super::Diagnosis::flaky). An engine that refuses requests is only busy.
     pub(super) fn notable_fault(&self) -> Option<Fault> {
         let is_notable =
-            self.contrast.is_evident() || self.probation.as_ref().is_some_and(Probation::is_long);
+            self.contrast.is_evident() || self.probation.as_ref().is_some_and(Probation::is_notable);
         self.last_fault.filter(|&fault| is_notable && fault != REFUSAL)
     }
 

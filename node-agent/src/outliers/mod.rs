@@ -130,8 +130,8 @@ pub(crate) struct Outliers {
     /// The same two for [`Peers::strict_tally`].
     strict_tally: StrictTally,
     strict_unreported: StrictTally,
-    /// The part of other nodes in its reference.
-    remote_reference: Tally,
+    /// The part of other nodes in the first.
+    strict_remote: StrictTally,
     /// The time of that report, and whether it offered to take over. `None` once the next one is requested.
     reported: Option<(Instant, bool)>,
     last_success: Option<Instant>,
@@ -291,7 +291,8 @@ impl Outliers {
         let has_other_offer = self.peers.is_some_and(|(_, it)| it.has_other_offer) && !self.is_alone(now);
         StageResults {
             everywhere: self.strict_tally,
-            other_nodes: has_other_offer.then_some(self.remote_reference),
+            other_nodes: self.strict_remote,
+            has_other_offer,
         }
     }
 
@@ -575,7 +576,7 @@ impl Outliers {
             self.learn_inputs(peers.tally);
         }
         self.strict_tally += peers.strict_tally;
-        self.remote_reference += peers.strict_tally.reference;
+        self.strict_remote += peers.strict_tally;
         // The node then offers to take over again, because a replica elsewhere may fail all of its requests.
         let has_asked_in_vain = self.reported.is_some_and(|(_, offered)| !offered)
             && !peers.can_take_over

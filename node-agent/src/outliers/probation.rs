@@ -23,8 +23,10 @@ const MAX_DOUBLINGS: u32 = 4;
 const MIN_TIME: Duration = Duration::from_secs(3);
 /// Minimum length of a rest after the ejection. It is also the time in which another node has to offer to take over.
 const MIN_REST: Duration = Duration::from_secs(1);
-/// Bad inputs that fall on all replicas alike almost always refute a probation before it has this many rests.
-const MANY_RESTS: u32 = 20;
+/// The status shows a replica if bad inputs would cause its failures with less than this probability.
+const NOTABLE_CHANCE: f64 = 1e-4;
+/// The failures on other nodes arrive late, so the first short rests say little.
+const MIN_NOTABLE_RESTS: u32 = 8;
 /// An engine that refuses requests is only busy, unless it has had no success for this long.
 const MAX_BUSY_TIME: Duration = Duration::from_secs(60);
 /// The weight that results keep with each rest after the ejection, so that new bad inputs can still end it.
@@ -34,13 +36,22 @@ const RECOVERY_FACTOR: f64 = 12.0;
 const MIN_RECOVERY: f64 = 64.0;
 const MAX_RECOVERY: f64 = 400.0;
 
+/// All results of the other replicas so far.
+#[derive(Clone, Copy)]
+pub(super) struct Others {
+    pub(super) everywhere: Tally,
+    pub(super) on_other_nodes: Tally,
+}
+
 pub(super) struct Probation {
     /// The start of the probation, the ejection or the last restart.
     since: Instant,
     own: Counts,
     others: Counts,
+    /// The part of other nodes in `others`.
+    other_nodes: Counts,
     /// The results of the others that are counted.
-    seen: Tally,
+    seen: Others,
     rest: Option<Rest>,
     /// The number of completed rests, and of those that are evidence.
     rests: u32,
@@ -70,8 +81,7 @@ struct Rest {
 }
 
 impl Probation {
-    /// `others`: all results of the other replicas so far, as in the other methods.
-    pub(super) fn new(fault: Fault, others: Tally, now: Instant) -> Self {
+    pub(super) fn new(fault: Fault, others: Others, now: Instant) -> Self {
         Self {
             since: now,
             own: Counts::default(),
@@ -84,6 +94,7 @@ impl Probation {
             open_time: Duration::ZERO,
             rest_time: Duration::ZERO,
             has_keys: false,
+            other_nodes: Counts::default(),
             fault,
             last_success: now,
             missing_successes: 0,
@@ -97,7 +108,7 @@ impl Probation {
         self.missing_successes = self.missing_successes.saturating_sub(1);
     }
 
-    pub(super) fn record_failure(&mut self, attempt: &Attempt, fault: Fault, others: Tally, now: Instant) {
+    pub(super) fn record_failure(&mut self, attempt: &Attempt, fault: Fault, others: Others, now: Instant) {
         self.count_others(others, now);
         self.own.total += 1.0;
         self.own.failures += 1.0;
@@ -111,7 +122,9 @@ impl Probation {
             ejection.record_failed_trial(fault, &mut self.since, now);
         }
         // The gaps are irregular, so that the rests do not follow a rhythm of bad inputs.
-        let random = affinity::key_of(&self.seen.total().to_le_bytes()).0.get();
+        let random = affinity::key_of(&self.seen.everywhere.total().to_le_bytes())
+            .0
+            .get();
         let gap = self.gap() * 3 / 4 + random % (self.gap() / 2);
         match &mut self.rest {
             Some(rest) if attempt.access == Access::LastChoice => rest.is_clean = false,
@@ -129,12 +142,18 @@ impl Probation {
     }
 
     fn gap(&self) -> u32 {
-        (FIRST_GAP << self.rests.min(MAX_DOUBLINGS)).min(TRIAL_GAP)
+        // A healthy replica needs many results to show that it is like the others, so rests only grow with the evidence.
+        let evidence = self.surprise(1.0) as u32;
+        let doublings = self.rests.min(evidence).min(MAX_DOUBLINGS);
+        (FIRST_GAP << doublings).min(TRIAL_GAP)
     }
 
-    fn count_others(&mut self, others: Tally, now: Instant) {
-        let new = others.since(std::mem::replace(&mut self.seen, others));
+    fn count_others(&mut self, others: Others, now: Instant) {
+        let new = others.everywhere.since(self.seen.everywhere);
         self.others.add(new);
+        self.other_nodes
+            .add(others.on_other_nodes.since(self.seen.on_other_nodes));
+        self.seen = others;
         // If the others refuse requests too, the stage needs whatever room this replica has.
         let is_busy = matches!(self.fault, REFUSAL | Fault::Status(503));
         let weight = if is_busy { self.gap() } else { 1 };
@@ -146,7 +165,7 @@ impl Probation {
     }
 
     /// Ends a rest that is due, and may then eject the replica. `may_rest`: whether others can take its requests.
-    pub(super) fn review(&mut self, others: Tally, may_rest: bool, now: Instant) {
+    pub(super) fn review(&mut self, others: Others, may_rest: bool, now: Instant) {
         self.count_others(others, now);
         let Some(rest) = &self.rest else { return };
         let is_old = now >= rest.start + MIN_REST;
@@ -162,6 +181,7 @@ impl Probation {
             if self.ejection.is_some() {
                 self.own.scale(KEPT);
                 self.others.scale(KEPT);
+                self.other_nodes.scale(KEPT);
             } else if self.is_proven(now) {
                 let fault = self.fault;
                 (self.ejection, self.since) = (Some(Ejection { fault, restarts: 0 }), now);
@@ -169,11 +189,11 @@ impl Probation {
         }
     }
 
-    /// Returns the greatest share of all failures that bad inputs would cause on this replica.
-    fn expected_share(&self) -> f64 {
+    /// Returns this replica's share of its own failures and those of `others`, if it failed `ratio` times as often as they do.
+    fn expected_share(&self, others: Counts, ratio: f64) -> f64 {
         // Two results are added, because a replica without any has not shown that it is worse.
         let own = self.own.total + 2.0;
-        let of_results = MARGIN * own / (own + self.others.total);
+        let of_results = ratio * own / (own + others.total);
         if !self.has_keys || self.rest_time.is_zero() {
             return of_results;
         }
@@ -186,21 +206,40 @@ impl Probation {
         if is_only_busy || self.clean_rests < MIN_TRIALS || now < self.since + MIN_TIME {
             return false;
         }
-        let (own, others) = (self.own.failures, self.others.failures);
-        let (share, expected) = (own / (own + others), self.expected_share());
-        // Chernoff's bound for the binomial distribution.
-        let of_others = others * ((1.0 - share).max(f64::EPSILON) / (1.0 - expected)).ln();
-        let surprise = own * (share / expected).ln() + of_others;
-        // The failures before and in one rest may have one cause, so they count once.
-        share > expected && surprise * f64::from(self.clean_rests) / own > -EJECTION_CHANCE.ln()
+        self.is_unlikely(MARGIN, EJECTION_CHANCE)
     }
 
-    /// Returns whether the others fail about as often, or the ejected replica has recovered.
-    pub(super) fn is_refuted(&self) -> bool {
+    /// Returns whether a replica that fails `ratio` times as often as the others would have these results with less than this `chance`.
+    fn is_unlikely(&self, ratio: f64, chance: f64) -> bool {
+        // The failures before and in one rest may have one cause, so they count once.
+        self.surprise(ratio) * f64::from(self.clean_rests) / self.own.failures > -chance.ln()
+    }
+
+    /// Returns the negative logarithm of that chance, if all failures are independent.
+    fn surprise(&self, ratio: f64) -> f64 {
+        let (own, others) = (self.own.failures, self.others.failures);
+        let (share, expected) = (own / (own + others), self.expected_share(self.others, ratio));
+        if own == 0.0 || share <= expected {
+            return 0.0;
+        }
+        // Chernoff's bound for the binomial distribution.
+        let of_others = others * ((1.0 - share).max(f64::EPSILON) / (1.0 - expected)).ln();
+        own * (share / expected).ln() + of_others
+    }
+
+    /// Returns whether the others fail about as often, or the ejected replica has recovered. `has_other_nodes`: whether
+    /// these could take requests.
+    pub(super) fn is_refuted(&self, has_other_nodes: bool) -> bool {
+        // All replicas of this node may fail for one cause, and would end each other's probations.
+        let is_like_other_nodes = !has_other_nodes || self.fails_like(self.other_nodes);
+        let has_recovered = self.ejection.is_some() && self.missing_successes == 0;
+        self.fails_like(self.others) && is_like_other_nodes || has_recovered
+    }
+
+    fn fails_like(&self, others: Counts) -> bool {
         // One failure is added for the suspicion.
-        let (own, others) = (self.own.failures + 1.0, self.others.failures);
-        let is_alike = others >= 2.0 && own / (own + others) <= self.expected_share();
-        is_alike || self.ejection.is_some() && self.missing_successes == 0
+        let own = self.own.failures + 1.0;
+        others.failures >= 2.0 && own / (own + others.failures) <= self.expected_share(others, MARGIN)
     }
 
     /// Returns whether the replica leaves its requests to the others, if it may.
@@ -208,9 +247,9 @@ impl Probation {
         self.rest.is_some() || self.ejection.is_some()
     }
 
-    /// Returns whether the replica has left its requests to the others for long. Among many bad inputs, a proof takes far longer.
-    pub(super) fn is_long(&self) -> bool {
-        self.clean_rests >= MANY_RESTS
+    /// Returns whether the status should show the replica. Among many bad inputs, an ejection takes far longer.
+    pub(super) fn is_notable(&self) -> bool {
+        self.clean_rests >= MIN_NOTABLE_RESTS && self.is_unlikely(1.0, NOTABLE_CHANCE)
     }
 
     /// Returns whether an overloaded stage gives more answers with the replica than without it.

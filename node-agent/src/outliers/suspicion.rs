@@ -21,7 +21,7 @@ const MAX_SCORE: f64 = 10.0;
 /// Number of results on which a share mainly depends.
 pub(super) const MEMORY: f64 = 128.0;
 /// The weight that the failures of the others keep with each result of this replica. They may have no new results for hours.
-const KEPT: f64 = 2047.0 / 2048.0;
+const KEPT: f64 = 1023.0 / 1024.0;
 
 /// Numbers of batches, in which older ones may weigh less.
 #[derive(Debug, Clone, Copy, Default)]

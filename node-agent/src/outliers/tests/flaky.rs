@@ -114,6 +114,38 @@ fn a_flaky_replica_is_avoided_and_shown_among_many_bad_inputs() {
     }
 }
 
+/// Prints the worst figures of all seeds with `--nocapture`.
+#[test]
+fn a_flaky_node_is_avoided_and_shown_among_many_bad_inputs() {
+    let (mut worst_share, mut latest) = (0.0_f64, 0_usize);
+    for seed in 0..SEEDS {
+        let mut stage = Stage::with_layout(seed, 4, 2);
+        stage.rate = 20.0;
+        let (mut rng, mut lost) = (StdRng::seed_from_u64(!seed), 0);
+        let mut respond = |replica| {
+            let is_bad = rng.random_bool(0.1);
+            let is_lost = !is_bad && replica < 2 && rng.random_bool(0.3);
+            lost += u32::from(is_lost);
+            fails_if(is_bad || is_lost)
+        };
+        let runs = [(); 20].map(|()| stage.run(25, &mut respond));
+        let requests: u32 = runs.iter().flat_map(|it| it.requests).sum();
+        worst_share = worst_share.max(f64::from(lost) / f64::from(requests));
+        let shown = runs.iter().position(|it| it.was_flaky[..2].contains(&true));
+        latest = latest.max(1 + shown.expect("never shown"));
+        assert!(
+            runs.iter()
+                .all(|it| it.was_flaky[2..] == [false; 2] && it.was_ejected[2..] == [false; 2])
+        );
+    }
+    println!(
+        "{:.2} % are lost, shown within {} requests",
+        100.0 * worst_share,
+        500 * latest
+    );
+    assert!(worst_share < 0.025);
+}
+
 #[test]
 fn bad_inputs_leave_all_replicas_in_use() {
     for rate in [0.01, 0.05, 0.3, 0.6] {
