@@ -8,20 +8,21 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use clap::Parser;
+use mosec_api::endpoint::parse_initial_member;
 use mosec_api::{JoinTarget, load_or_join, parse_address};
 use mosec_os::port::Port;
 use mosec_scheduler::reports::lease::LeaseTiming;
 use mosec_scheduler::state::Formats;
 use mosec_telemetry::{Admin, MetricsRegistry, Program, stop_on_signal};
-use mosec_tls::{Identity, PeerIdentity, Role};
+use mosec_tls::keyring::Keyring;
+use mosec_tls::{Identity, PeerIdentity, Role, parse_lifetime};
 use mosec_types::NodeId;
-use mosec_types::units::{parse_duration, parse_mebibytes, parse_millis, parse_seconds};
+use mosec_types::units::{parse_mebibytes, parse_millis, parse_seconds};
 use tokio_util::sync::CancellationToken;
 
 use crate::access::cert_issuer::CertificateIssuer;
 use crate::bundles::BundleLimits;
 use crate::config::{Config, DEFAULT_HEALTHY_DEADLINE, RaftTiming, Security};
-use crate::keyring::Keyring;
 use crate::old_names;
 use crate::server::ControlPlane;
 
@@ -102,37 +103,6 @@ struct Args {
 
 fn in_seconds(time: Duration) -> String {
     time.as_secs().to_string()
-}
-
-/// Parses one value of `--initial-members`, such as `1=host:port`.
-///
-/// # Errors
-/// Returns an error if the number or the address is invalid.
-pub fn parse_initial_member(text: &str) -> Result<(u64, String), String> {
-    let (id, address) = text
-        .split_once('=')
-        .ok_or_else(|| format!("expected id=host:port, found {text:?}"))?;
-    let id = id
-        .trim()
-        .parse()
-        .map_err(|error| format!("expected a number before '=', found {id:?}: {error}"))?;
-    let invalid = |_| format!("expected host:port, found {address:?} after '{id}='");
-    Ok((id, parse_address(address).map_err(invalid)?))
-}
-
-/// Minimum lifetime of a certificate. Shorter ones would cause constant renewals.
-const MIN_LIFETIME: Duration = Duration::from_secs(10);
-
-/// Parses a lifetime, such as `90d`, `12h`, `30m` or `60s`.
-///
-/// # Errors
-/// Returns an error if the text is invalid or the lifetime too short.
-pub fn parse_lifetime(text: &str) -> Result<Duration, String> {
-    let lifetime = parse_duration(text)?;
-    if lifetime < MIN_LIFETIME {
-        return Err(format!("expected at least {MIN_LIFETIME:?}, found {text:?}"));
-    }
-    Ok(lifetime)
 }
 
 impl Args {

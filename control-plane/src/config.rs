@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use mosec_scheduler::reports::lease::LeaseTiming;
 use mosec_scheduler::state::Formats;
+use mosec_tls::keyring::Keyring;
 use mosec_tls::{Identity, Role};
 
 use crate::access::cert_issuer::CertificateIssuer;
 use crate::bundles::BundleLimits;
-use crate::keyring::Keyring;
 use crate::raft::MemberId;
 
 /// Default of [`Config::healthy_deadline`]. Enough to load a large model whose files are in the disk cache.

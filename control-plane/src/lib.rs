@@ -5,7 +5,6 @@
 //! |---|---|
 //! | [`raft`] | Stores and replicates the commands that change the state. |
 //! | `bundles`, [`backup`] | The deployed code, and copies of it and the state in one file. |
-//! | `keyring` | The keys that encrypt the secrets in the state. |
 //! | `leader` | The leader's memory, and the loop that proposes the decisions of [`mosec_scheduler`]. |
 //! | `metrics` | Metrics and the health check. |
 //! | `access`, `api` | The gRPC service for gateways, agents and `mosectl`, and its access rules. |
@@ -17,7 +16,6 @@ pub mod backup;
 mod bundles;
 pub mod cli;
 pub mod config;
-mod keyring;
 mod leader;
 mod metrics;
 mod old_names;
@@ -28,6 +26,5 @@ pub use access::cert_issuer::{CertificateIssuer, DEFAULT_CERT_TTL};
 pub use bundles::BundleLimits;
 pub use bundles::store::StoreError as BundleStoreError;
 pub use config::{Config, ConfigError, RaftTiming, Security};
-pub use keyring::{KeyFileError, Keyring};
 pub use metrics::describe_metrics;
 pub use server::{BuildError, ControlPlane, RunError};

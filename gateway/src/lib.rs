@@ -36,6 +36,4 @@ pub use listen::port::Ports;
 pub use listen::tls::tls_provider;
 pub use metrics::describe_metrics;
 pub use options::HttpOptions;
-pub use pages::playground::PLAYGROUND_PATH;
-pub use request::route_settings::{RouteSettings, StageSettings};
 pub use server::Gateway;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use mosec_dispatch::{Links, Target, TargetId};
+use mosec_os::host::IdleMeter;
 use mosec_provision::code;
 use mosec_provision::secrets::SecretStore;
 use mosec_telemetry::saturating_i64;
@@ -16,7 +17,6 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use crate::agent::Agent;
-use crate::host::IdleMeter;
 use crate::host::usage::{Meter, SCHEDULE_STEP, Schedule};
 use crate::pool::credit_windows::Upstream;
 use crate::pool::queue::PoolTarget;

@@ -4,9 +4,10 @@ use std::fmt::Debug;
 
 use anyhow::Context as _;
 use hyper::Method;
-use mosec_api::{ClientConfig, ControlClient, ControlError, SecretValue};
+use mosec_api::{ClientConfig, ControlClient, ControlError};
 use mosec_tests::{Cluster, Options, Response, TIMEOUT, assert_contains, eventually, services};
 use mosec_tls::Identity;
+use mosec_types::secret::SecretValue;
 use mosec_types::{PipelineName, PipelineSpec, Revision};
 use tonic::Code;
 

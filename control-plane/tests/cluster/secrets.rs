@@ -3,10 +3,11 @@
 use std::fmt::Debug;
 use std::path::Path;
 
-use mosec_api::{ControlClient, ControlError, MAX_SECRET_BYTES, SecretValue, proto};
-use mosec_control_plane::Keyring;
+use mosec_api::{ControlClient, ControlError, MAX_SECRET_BYTES, proto};
 use mosec_control_plane::backup::{self, RestoreOptions};
+use mosec_tls::keyring::Keyring;
 use mosec_tls::{ClusterCa, Role};
+use mosec_types::secret::SecretValue;
 use mosec_types::spec::SecretUse;
 use mosec_types::{PipelineSpec, Revision, SecretName, StageIndex, StageKey, WorkerState};
 use tonic::Code;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_scheduler::state::model::revision_log::RevisionRecord;
-use mosec_scheduler::state::model::secrets::Sealed;
 use mosec_scheduler::state::{
     CertificateRecord, Command, Dedup, Model, Origin, Peer, Proposal, Refusal, Reply, ScopeChange,
     SecretChange, SecretProblem, Step,
 };
+use mosec_types::secret::Sealed;
 use mosec_types::spec::SecretUse;
 use mosec_types::topology::Phase;
 use mosec_types::{Incarnation, NodeId, PipelineName, PipelineSpec, Revision, SecretName};

@@ -217,6 +217,22 @@ fn tls_channel(
     Ok(endpoint.connect_with_connector_lazy(connect))
 }
 
+/// Parses one value of `--initial-members`, such as `1=host:port`.
+///
+/// # Errors
+/// Returns an error if the number or the address is invalid.
+pub fn parse_initial_member(text: &str) -> Result<(u64, String), String> {
+    let (id, address) = text
+        .split_once('=')
+        .ok_or_else(|| format!("expected id=host:port, found {text:?}"))?;
+    let id = id
+        .trim()
+        .parse()
+        .map_err(|error| format!("expected a number before '=', found {id:?}: {error}"))?;
+    let invalid = |_| format!("expected host:port, found {address:?} after '{id}='");
+    Ok((id, parse_address(address).map_err(invalid)?))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

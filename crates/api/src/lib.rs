@@ -21,7 +21,7 @@ pub use calls::bundles::{BUNDLE_CALL_TIMEOUT, BUNDLE_TIMEOUT, bundle_chunks, col
 pub use calls::credentials::{LIMITED_ROLE_REMARK, NEVER_MS, TokenSpec};
 pub use calls::logs::{LogRequest, MAX_CHUNK_BYTES, MAX_POSITIONS};
 pub use calls::reports::{GatewayAck, GatewayReport};
-pub use calls::secrets::{MAX_SECRET_BYTES, SecretValue};
+pub use calls::secrets::MAX_SECRET_BYTES;
 pub use checksum::{RunningChecksum, topology_checksum};
 pub use client::{ClientConfig, ControlClient, ControlError, is_revoked, with_cause};
 pub use convert::{ConvertError, has_lost_args, lost_setting};

@@ -1,5 +1,5 @@
 //! Authentication in a cluster: its certificate authority (CA), certificates and TLS configurations.
-//! [`http`] is the client for other servers, which trusts the authorities of the system.
+//! [`http`] is the client for other servers, which trusts the authorities of the system. [`keyring`] encrypts secrets.
 //!
 //! All connections use TLS 1.3 with mutual authentication, except that clients have no certificate while they join.
 //! A certificate contains the [`Role`] of its owner in two names:
@@ -20,6 +20,7 @@ mod fingerprint;
 mod handshake;
 pub mod http;
 mod identity;
+pub mod keyring;
 mod pem;
 mod token;
 
@@ -31,7 +32,7 @@ use mosec_types::id::InvalidName;
 pub use api_key::{API_KEY_PREFIX, generate_api_key, hash_api_key};
 pub use ca::{ClusterCa, LEAF_LIFETIME, SigningRequest};
 pub use certificate::peer::{PeerIdentity, Role, UnknownRole};
-pub use certificate::validity::{Renewal, Validity, to_unix_ms};
+pub use certificate::validity::{Renewal, Validity, parse_lifetime, to_unix_ms};
 pub use certificate::{Certificate, Claims, Lineage};
 pub(crate) use crypto::provider;
 pub use files::load_or_create_secret;

@@ -17,11 +17,11 @@ use hyper::header::{HeaderValue, LOCATION};
 use hyper::http::request::Parts;
 use hyper::{Method, StatusCode};
 use mosec_types::ErrorCode;
+use mosec_types::spec::PLAYGROUND_PATH;
 
 use self::embedded::EmbeddedPage;
 use self::etag::with_etag;
 use self::openapi_keys::describe_keys;
-use self::playground::PLAYGROUND_PATH;
 use crate::access_log;
 use crate::http::errors::{self, ErrorFormat};
 use crate::http::response::{self, HttpResponse};

@@ -3,9 +3,8 @@
 use bytes::Bytes;
 use hyper::header::ACCEPT;
 use hyper::http::request::Parts;
-use mosec_types::spec::MODELS_PATH;
+use mosec_types::spec::{MODELS_PATH, PLAYGROUND_PATH};
 
-use super::playground::PLAYGROUND_PATH;
 use crate::http::response::{self, HttpResponse};
 use crate::http::{errors, hint};
 use crate::shared::Shared;

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use hyper::HeaderMap;
 use hyper::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderValue};
 use hyper::http::request::Parts;
+use mosec_types::spec::PLAYGROUND_PATH;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
@@ -14,8 +15,6 @@ use crate::http::response::{self, HttpResponse};
 use crate::routing::route::Route;
 use crate::shared::Shared;
 
-/// Path of the page on which users try the routes. A route with this path replaces the page.
-pub const PLAYGROUND_PATH: &str = "/openapi/playground/";
 /// Only for the page and `mosectl batch`, so its format may change.
 pub(super) const MODELS: &str = "/openapi/playground/models.json";
 

@@ -1,54 +1,18 @@
 //! Tells `mosectl bench` the settings that it needs for advice, because it has no identity and a script has no control
-//! plane. The format is private to both.
+//! plane.
 
 use hyper::header::HeaderValue;
 use hyper::{HeaderMap, Response};
 use mosec_dispatch::timing::TRACE_HEADER;
-use mosec_types::spec::Batching;
+use mosec_types::StageIndex;
+use mosec_types::route_settings::{RouteSettings, StageSettings};
 use mosec_types::units::to_millis;
-use mosec_types::{PipelineName, StageIndex};
-use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
 use crate::routing::route::Route;
 
 /// nginx accepts 4 KiB for all headers of a response. This is enough for about ten stages.
 const MAX_HEADER_BYTES: usize = 2048;
-
-/// The settings that limit the throughput of a route.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct RouteSettings {
-    /// `None` in a script.
-    pub pipeline: Option<PipelineName>,
-    pub has_rollout: bool,
-    pub stages: Vec<StageSettings>,
-}
-
-impl RouteSettings {
-    /// The value of `mosec-trace` that asks for the settings.
-    pub const TRACE_VALUE: &str = "bench";
-    /// The header of the response that has them as JSON.
-    pub const HEADER: &str = "mosec-bench";
-}
-
-/// The part of a `StageSpec` that reveals neither its code nor its environment.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct StageSettings {
-    pub name: String,
-    /// The desired number now, which may differ from the specification.
-    pub replicas: u32,
-    pub max_replicas: Option<u32>,
-    pub max_batch_size: u32,
-    pub max_concurrency: Option<u32>,
-    pub max_wait_ms: u64,
-    pub batching: Batching,
-    pub timeout_ms: u64,
-    pub is_engine: bool,
-    pub has_calls: bool,
-    pub has_one_env: bool,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_async_mark: bool,
-}
 
 /// Adds the header if the request has asked for it. A gateway that hides its metrics from clients also hides this.
 #[cold]

@@ -3,9 +3,10 @@
 use std::io::Read as _;
 use std::sync::Arc;
 
-use mosec_gateway::{Config, PLAYGROUND_PATH};
+use mosec_gateway::Config;
 use mosec_link::Window;
 use mosec_types::ErrorCode;
+use mosec_types::spec::PLAYGROUND_PATH;
 
 use crate::client::{HTTP_VERSIONS, Version, body};
 use crate::harness::{TestGateway, eventually, key, serving, spec, spec_with};

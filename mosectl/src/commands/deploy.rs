@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mosec_api::ControlError;
 use mosec_api::proto::PlanResponse;
-use mosec_gateway::PLAYGROUND_PATH;
+use mosec_types::spec::PLAYGROUND_PATH;
 use mosec_types::{PipelineName, Revision};
 
 use crate::connect::{Cluster, Connection, connect_for_write, fetch_report};

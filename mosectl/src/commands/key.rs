@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use clap::Subcommand;
-use mosec_control_plane::cli::parse_lifetime;
-use mosec_tls::{API_KEY_PREFIX, generate_api_key, hash_api_key};
+use mosec_tls::{API_KEY_PREFIX, generate_api_key, hash_api_key, parse_lifetime};
 use mosec_types::feature::Feature;
 use mosec_types::{ApiKey, KeyHash, KeyName, Rate, Scope};
 use serde_json::json;

@@ -6,11 +6,10 @@ use anyhow::Context as _;
 use mosec_api::{ClientConfig, ControlClient, JoinError, JoinTarget};
 use mosec_tls::{Identity, LiveIdentity, Role};
 
-use crate::connect::ControlPlaneAddresses;
 use crate::connect::context::{ContextDir, ContextState};
 use crate::connect::login::{Login, LoginDir, join_failure, join_with_progress};
+use crate::connect::{ControlPlaneAddresses, pki};
 use crate::failure::{Failure, Result};
-use crate::local::pki;
 use crate::options::Output;
 use crate::report::identities;
 use crate::terminal::{self, Progress};

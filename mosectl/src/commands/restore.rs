@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, anyhow};
+use mosec_api::endpoint::parse_initial_member;
 use mosec_control_plane::backup::{self, RestoreError, RestoreOptions};
-use mosec_control_plane::cli::parse_initial_member;
 use mosec_tls::Identity;
 use serde_json::json;
 

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use mosec_api::{NEVER_MS, TokenSpec};
-use mosec_control_plane::cli::parse_lifetime;
-use mosec_tls::{JoinToken, Role, UNLIMITED_USES};
+use mosec_tls::{JoinToken, Role, UNLIMITED_USES, parse_lifetime};
 use mosec_types::NodeId;
 use serde_json::json;
 

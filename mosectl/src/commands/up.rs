@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use mosec_api::{ClientConfig, ControlClient};
-use mosec_control_plane::Keyring;
 use mosec_files::temp::LockedDir;
 use mosec_telemetry::traces::TraceOptions;
 use mosec_telemetry::{LogFormat, init_logging, stop_on_signal};
+use mosec_tls::keyring::Keyring;
 use mosec_types::topology::NodeHealth;
 use mosec_types::units::parse_number;
 use tokio::time::{Instant, sleep};
@@ -177,7 +177,7 @@ async fn serve(options: &Options, is_temporary: bool) -> Result {
     print_to_stderr(&format!(
         "playground on {}{}\n",
         cluster.url(),
-        mosec_gateway::PLAYGROUND_PATH
+        mosec_types::spec::PLAYGROUND_PATH
     ));
     if let Some(address) = cluster.admin_address()? {
         print_to_stderr(&format!("metrics and health checks on http://{address}\n"));

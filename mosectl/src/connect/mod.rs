@@ -3,6 +3,7 @@
 pub(crate) mod context;
 mod identity;
 pub(crate) mod login;
+pub(crate) mod pki;
 pub(crate) mod steps;
 
 use std::path::PathBuf;

@@ -1,8 +1,7 @@
 //! Finds the remains of web pages and shells in the names and commands of a script or manifest.
 
 use mosec_types::PipelineSpec;
-
-use crate::terminal::invisible;
+use mosec_types::text::invisible;
 
 /// Returns a warning for each name with an invisible character, and for each command that needs a shell.
 pub(super) fn warnings(spec: &PipelineSpec) -> Vec<String> {

@@ -3,8 +3,6 @@
 //! The parts communicate over loopback with mTLS, gRPC and QUIC, like processes on separate hosts. They are tasks of
 //! [`LocalCluster::run`], which stops the gateway first, then the agents, then the control plane.
 
-pub(crate) mod pki;
-
 use std::collections::BTreeMap;
 use std::fs::{DirBuilder, File};
 use std::future::Future;
@@ -15,17 +13,20 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use mosec_control_plane::{
-    BundleLimits, CertificateIssuer, Config as ControlPlaneConfig, ControlPlane, DEFAULT_CERT_TTL, Keyring,
+    BundleLimits, CertificateIssuer, Config as ControlPlaneConfig, ControlPlane, DEFAULT_CERT_TTL,
     RaftTiming, Security,
 };
 use mosec_files::durable;
 use mosec_node_agent::{HostResources, host};
 use mosec_telemetry::traces::TraceOptions;
+use mosec_tls::keyring::Keyring;
 use mosec_tls::{Identity, Role};
 use mosec_types::{Capacity, NodeId};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
+
+use crate::connect::pki;
 
 /// Name of all clusters that `mosectl up` starts. Each has its own certificate authority.
 const CLUSTER: &str = "local";

@@ -36,7 +36,7 @@ impl Output {
         render: impl FnOnce(&T) -> String,
     ) -> Result<String> {
         Ok(match self {
-            Self::Table => terminal::invisible::escape(&render(value)),
+            Self::Table => mosec_types::text::invisible::escape(&render(value)),
             Self::Json => {
                 let text = with_old_fields(value).and_then(|json| serde_json::to_string_pretty(&json));
                 text.context("cannot write JSON")? + "\n"

@@ -6,9 +6,9 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use clap::ColorChoice;
+use mosec_types::text::invisible;
 pub(crate) use mosec_types::text::sanitize;
 
-pub(crate) mod invisible;
 mod screen;
 
 pub(crate) use self::screen::{Event, Screen};

@@ -1,8 +1,7 @@
-//! The host of the agent: its processors and memory, their use by workers, and its ports, directories and variables.
+//! The host of the agent: its processors and memory, their use by workers, and its ports and directories.
 
 mod cgroup;
 pub(crate) mod claim;
-mod idle;
 pub(crate) mod memory_guard;
 pub(crate) mod memory_limit;
 pub(crate) mod oom;
@@ -15,7 +14,6 @@ use mosec_types::Capacity;
 use mosec_types::resources::WHOLE_CPU;
 
 use self::cgroup::{V1, V2};
-pub use self::idle::IdleMeter;
 
 /// Returns the processors and memory that this process may use, without GPUs.
 pub fn capacity() -> Capacity {

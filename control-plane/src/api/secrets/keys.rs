@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use mosec_api::{MAX_SECRET_BYTES, SecretValue, proto};
+use mosec_api::{MAX_SECRET_BYTES, proto};
 use mosec_scheduler::state::format::THIRD;
-use mosec_scheduler::state::model::secrets::{Sealed, keys_in_use};
+use mosec_scheduler::state::model::secrets::keys_in_use;
 use mosec_scheduler::state::{Command, Model, Rekeyed};
 use mosec_types::SecretName;
+use mosec_types::secret::{Sealed, SecretValue};
 use tonic::Status;
 
 use crate::api::forward::Failure;

@@ -5,10 +5,11 @@ pub(crate) mod values;
 
 use std::collections::BTreeSet;
 
-use mosec_api::{MAX_SECRET_BYTES, SecretValue, proto};
+use mosec_api::{MAX_SECRET_BYTES, proto};
 use mosec_scheduler::state::model::secrets::Secret;
 use mosec_scheduler::state::{Command, Model, ScopeChange, SecretChange};
 use mosec_types::SecretName;
+use mosec_types::secret::SecretValue;
 use mosec_types::topology::Deployment;
 use tonic::Status;
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use mosec_types::secret::SecretValue;
 use mosec_types::{Scope, SecretName, StageKey};
 
 use crate::client::{ControlClient, ControlError};
@@ -10,21 +11,6 @@ use crate::proto;
 
 /// Maximum size of a value. Enough for a key with its certificate chain, and it fits into one log entry.
 pub const MAX_SECRET_BYTES: usize = 24 * 1024;
-
-/// The value of a secret. `Debug` hides it.
-#[derive(Clone, PartialEq, Eq)]
-pub struct SecretValue(Vec<u8>);
-
-impl SecretValue {
-    pub fn new(bytes: impl Into<Vec<u8>>) -> Self {
-        Self(bytes.into())
-    }
-
-    /// Returns the bytes, which must not reach a log or an error.
-    pub fn expose(&self) -> &[u8] {
-        &self.0
-    }
-}
 
 impl ControlClient {
     /// Creates or changes a secret. Running revisions keep their value.
@@ -38,7 +24,7 @@ impl ControlClient {
     ) -> Result<(), ControlError> {
         let request = proto::SetSecretRequest {
             name: name.to_string(),
-            value: value.map(|value| value.0.clone()),
+            value: value.map(|value| value.expose().to_vec()),
             pipelines: scope.map(|scope| scope.map(Scope::to_string).unwrap_or_default()),
             dedup: Some(self.next_dedup()),
             ..Default::default()
@@ -71,7 +57,7 @@ impl ControlClient {
             stage: stage.stage.0.into(),
         };
         let parse = |(name, value)| match SecretName::new(name) {
-            Ok(name) => Ok((name, SecretValue(value))),
+            Ok(name) => Ok((name, SecretValue::new(value))),
             Err(error) => Err(ControlError::Rejected {
                 code: tonic::Code::Internal,
                 message: format!("the control plane sent an {error}"),
@@ -83,12 +69,6 @@ impl ControlClient {
     /// Encrypts some more values with the first key of the members. Repeat the call until it changes nothing.
     pub async fn rekey_secrets(&self) -> Result<proto::RekeySecretsResponse, ControlError> {
         self.call(proto::RekeySecretsRequest::default()).await
-    }
-}
-
-impl fmt::Debug for SecretValue {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("SecretValue(..)")
     }
 }
 

@@ -2,6 +2,7 @@
 
 #[cfg(target_os = "linux")]
 mod confine;
+mod idle;
 #[cfg(target_os = "linux")]
 mod linux;
 #[cfg(target_os = "macos")]
@@ -16,6 +17,7 @@ use std::os::fd::{AsRawFd as _, OwnedFd};
 
 use mosec_types::NodeId;
 
+pub use self::idle::IdleMeter;
 #[cfg(target_os = "macos")]
 pub use self::macos::*;
 pub use self::values::{Access, OwnUsage, Process, TICKS_PER_SECOND, Usage, bytes_after};

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use mosec_types::units::parse_duration;
 use rustls_pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
@@ -90,6 +91,21 @@ impl Validity {
             _ => Renewal::Now,
         }
     }
+}
+
+/// Minimum lifetime of a certificate. Shorter ones would cause constant renewals.
+const MIN_LIFETIME: Duration = Duration::from_secs(10);
+
+/// Parses a lifetime, such as `90d`, `12h`, `30m` or `60s`.
+///
+/// # Errors
+/// Returns an error if the text is invalid or the lifetime too short.
+pub fn parse_lifetime(text: &str) -> Result<Duration, String> {
+    let lifetime = parse_duration(text)?;
+    if lifetime < MIN_LIFETIME {
+        return Err(format!("expected at least {MIN_LIFETIME:?}, found {text:?}"));
+    }
+    Ok(lifetime)
 }
 
 #[cfg(test)]

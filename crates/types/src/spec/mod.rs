@@ -70,6 +70,8 @@ pub const DEFAULT_CAPACITY: u32 = 1024;
 pub const DEFAULT_MAX_REQUEST_BYTES: u64 = 10 * 1024 * 1024;
 /// MOSEC's default path for a service that defines no routes.
 pub const DEFAULT_ROUTE: &str = "/inference";
+/// Path of the page on which users try the routes. A route with this path replaces the page.
+pub const PLAYGROUND_PATH: &str = "/openapi/playground/";
 
 /// Default of [`PipelineSpec::drain_timeout`].
 pub const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(600);

@@ -6,7 +6,7 @@ use http_body_util::BodyExt as _;
 use hyper::Response;
 use hyper::body::Incoming;
 use hyper::header::HeaderValue;
-use mosec_gateway::RouteSettings;
+use mosec_types::route_settings::RouteSettings;
 
 use super::stream::Stream;
 use crate::bench::input::{Sample, Target};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mosec_node_agent::host::IdleMeter;
+use mosec_os::host::IdleMeter;
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::task::{JoinError, JoinSet};

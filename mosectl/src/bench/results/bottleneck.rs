@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mosec_gateway::StageSettings;
 use mosec_types::StageSpec;
+use mosec_types::route_settings::StageSettings;
 use mosec_types::spec::EngineSpec;
 use serde::Serialize;
 

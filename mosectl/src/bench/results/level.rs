@@ -5,7 +5,7 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use hyper::StatusCode;
 use hyper::header::HeaderValue;
-use mosec_gateway::RouteSettings;
+use mosec_types::route_settings::RouteSettings;
 use serde::Serialize;
 
 use super::outcome::{Cause, Fault, Success};

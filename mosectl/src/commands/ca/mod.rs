@@ -11,8 +11,8 @@ use mosec_types::units::parse_choice;
 use mosec_types::{NodeId, Scope};
 use serde_json::json;
 
+use crate::connect::pki;
 use crate::failure::{Failure, Result};
-use crate::local::pki;
 use crate::options::Output;
 use crate::report::identities;
 

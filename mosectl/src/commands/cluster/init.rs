@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use mosec_api::{ClientConfig, ControlClient, JoinTarget, parse_address, port_of};
-use mosec_control_plane::Keyring;
 use mosec_files::text;
+use mosec_tls::keyring::Keyring;
 use mosec_tls::{ClusterCa, Role};
 use mosec_types::NodeId;
 use serde_json::json;

@@ -9,8 +9,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use mosec_api::endpoint::parse_initial_member;
 use mosec_api::proto;
-use mosec_control_plane::cli::parse_initial_member;
 use mosec_files::durable;
 use mosec_types::HistoryId;
 use serde_json::json;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use clap::Subcommand;
 use mosec_api::proto;
-use mosec_control_plane::Keyring;
+use mosec_tls::keyring::Keyring;
 use mosec_types::{PipelineName, Scope, SecretName};
 use serde_json::json;
 

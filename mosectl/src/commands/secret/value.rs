@@ -7,14 +7,16 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
-use mosec_api::{MAX_SECRET_BYTES, SecretValue};
+use mosec_api::MAX_SECRET_BYTES;
 use mosec_files::text;
 use mosec_types::SecretName;
+use mosec_types::secret::SecretValue;
+use mosec_types::text::invisible;
 
 use super::prompt;
 use crate::failure::{Failure, Result};
 use crate::options::stdio::is_stdio;
-use crate::terminal::{invisible, print_to_stderr};
+use crate::terminal::print_to_stderr;
 
 /// More than the longest value takes in UTF-32 with CRLF.
 const MAX_INPUT_BYTES: usize = 9 * MAX_SECRET_BYTES;

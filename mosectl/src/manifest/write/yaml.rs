@@ -1,8 +1,7 @@
 //! Writes values as YAML, each on one line.
 
+use mosec_types::text::invisible;
 use serde_json::Value;
-
-use crate::terminal::invisible;
 
 /// Words that some version of YAML does not read as strings.
 const KEYWORDS: [&str; 12] = [

@@ -70,7 +70,7 @@ impl Spellings {
             let spelling = Spelling {
                 is_plain,
                 ends_at_hash: is_plain && comment.is_some_and(|rest| rest.starts_with(char::is_alphanumeric)),
-                invisible: crate::terminal::invisible::find(written),
+                invisible: mosec_types::text::invisible::find(written),
             };
             found.scalars.insert(position, (text.into_owned(), spelling));
         }

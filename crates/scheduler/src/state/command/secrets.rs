@@ -2,10 +2,9 @@
 
 use std::fmt;
 
+use mosec_types::secret::Sealed;
 use mosec_types::{Scope, SecretName};
 use serde::{Deserialize, Serialize};
-
-use crate::state::model::secrets::Sealed;
 
 /// A change of a secret. `Display` describes it for the audit trail.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use mosec_types::secret::Sealed;
 use mosec_types::{Revision, Scope, SecretName};
 use serde::{Deserialize, Serialize};
 
@@ -21,15 +22,6 @@ pub struct Secret {
     pub values: BTreeMap<u64, Sealed>,
     /// The origin of the newest value.
     pub origin: Origin,
-}
-
-/// An encrypted value. The control plane's `Keyring` creates and opens it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sealed {
-    /// ID of the key.
-    pub key: String,
-    /// Nonce, ciphertext and tag, in hexadecimal digits.
-    pub data: String,
 }
 
 impl Secret {

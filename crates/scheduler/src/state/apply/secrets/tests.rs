@@ -1,10 +1,10 @@
+use mosec_types::secret::Sealed;
 use mosec_types::spec::SecretUse;
 use mosec_types::topology::Phase;
 use mosec_types::{Revision, StageIndex};
 
 use super::*;
 use crate::fixtures::{deploy, failed, origin, pipeline, placement, rollout, set_phase, stage};
-use crate::state::model::secrets::Sealed;
 use crate::state::{Command, Reply, apply};
 
 fn name() -> SecretName {

@@ -1,5 +1,7 @@
 //! Prepares text for messages and reports.
 
+pub mod invisible;
+
 use std::error::Error;
 use std::iter;
 

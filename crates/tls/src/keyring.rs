@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hex::FromHex as _;
-use mosec_api::SecretValue;
 use mosec_files::{durable, text};
-use mosec_scheduler::state::model::secrets::Sealed;
 use mosec_types::SecretName;
+use mosec_types::secret::Sealed;
+use mosec_types::secret::SecretValue;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom as _, SystemRandom};
@@ -143,7 +143,7 @@ impl Keyring {
     ///
     /// # Errors
     /// Returns an error if there is no key, or the system provides no random bytes.
-    pub(crate) fn seal(&self, name: &SecretName, value: &SecretValue) -> io::Result<Sealed> {
+    pub fn seal(&self, name: &SecretName, value: &SecretValue) -> io::Result<Sealed> {
         let key = self
             .0
             .first()
@@ -164,7 +164,7 @@ impl Keyring {
     }
 
     /// Decrypts a value. Returns `None` if its key is missing, or if the value was changed.
-    pub(crate) fn open(&self, name: &SecretName, sealed: &Sealed) -> Option<SecretValue> {
+    pub fn open(&self, name: &SecretName, sealed: &Sealed) -> Option<SecretValue> {
         let key = self.0.iter().find(|key| key.id == sealed.key)?;
         let mut data = hex::decode(&sealed.data).ok()?;
         let (nonce, rest) = data.split_first_chunk_mut::<NONCE_LEN>()?;

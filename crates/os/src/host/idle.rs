@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use mosec_os::host::{TICKS_PER_SECOND, idle_ticks};
+use super::{TICKS_PER_SECOND, idle_ticks};
 
 #[derive(Default)]
 pub struct IdleMeter {

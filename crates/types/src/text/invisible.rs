@@ -4,14 +4,14 @@ use std::fmt::Write as _;
 use std::iter;
 
 /// Returns the first invisible character, or a space outside ASCII at either end.
-pub(crate) fn find(text: &str) -> Option<char> {
+pub fn find(text: &str) -> Option<char> {
     let mut ends = text.chars().take(1).chain(text.chars().next_back());
     let inside = classify(text).find_map(|(c, is_invisible)| is_invisible.then_some(c));
     inside.or_else(|| ends.find(|c| c.is_whitespace() && !c.is_ascii()))
 }
 
 /// Replaces invisible characters with escapes such as `\u200b`. JSON keeps its meaning.
-pub(crate) fn escape(text: &str) -> String {
+pub fn escape(text: &str) -> String {
     if text.is_ascii() {
         return text.to_owned();
     }
