@@ -28,12 +28,16 @@ COPY .cargo/config.toml .cargo/
 COPY bench/axum/Cargo.toml bench/axum/
 COPY crates/api/Cargo.toml crates/api/
 COPY crates/bundle/Cargo.toml crates/bundle/
+COPY crates/cli/Cargo.toml crates/cli/
+COPY crates/client-tools/Cargo.toml crates/client-tools/
 COPY crates/commit/Cargo.toml crates/commit/
 COPY crates/dispatch/Cargo.toml crates/dispatch/
 COPY crates/files/Cargo.toml crates/files/
 COPY crates/jobs/Cargo.toml crates/jobs/
 COPY crates/link/Cargo.toml crates/link/
+COPY crates/manifest/Cargo.toml crates/manifest/
 COPY crates/os/Cargo.toml crates/os/
+COPY crates/programs/Cargo.toml crates/programs/
 COPY crates/provision/Cargo.toml crates/provision/
 COPY crates/scheduler/Cargo.toml crates/scheduler/
 COPY crates/shm-ring/Cargo.toml crates/shm-ring/

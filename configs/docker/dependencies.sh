@@ -7,7 +7,7 @@ for manifest in Cargo.toml */Cargo.toml crates/*/Cargo.toml bench/*/Cargo.toml; 
   mkdir -p "$dir/src"
   [ -e "$dir/src/lib.rs" ] || : >"$dir/src/lib.rs"
 done
-for program in control-plane gateway mosectl node-agent; do
+for program in bench/axum control-plane crates/programs gateway node-agent; do
   echo 'fn main() {}' >"$program/src/main.rs"
 done
 # The targets of the package `tests` are not in src/. They are not built, either.

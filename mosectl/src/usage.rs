@@ -62,7 +62,7 @@ const GUESSES: &[(&str, &[&str])] = &[
 ];
 
 /// Returns the lines that follow `error`. If the right command is known, removes the parser's own suggestions.
-pub(crate) fn remedy(root: &Command, args: &[OsString], error: &mut clap::Error) -> Option<String> {
+pub fn remedy(root: &Command, args: &[OsString], error: &mut clap::Error) -> Option<String> {
     let unknown = match error.kind() {
         ErrorKind::InvalidSubcommand => error.get(ContextKind::InvalidSubcommand),
         ErrorKind::UnknownArgument => error.get(ContextKind::InvalidArg),

@@ -64,7 +64,7 @@ pub(crate) fn serve(py: Python<'_>, config: String, stop: Py<StopHandle>) -> PyR
 pub(crate) fn run_program(py: Python<'_>, name: &str, args: Vec<OsString>) -> PyResult<u8> {
     type Main = fn(&'static str, Vec<OsString>) -> u8;
     let main: Main = match name {
-        "mosectl" => mosectl::cli::main,
+        "mosectl" => mosec_programs::cli::main,
         "mosec-gateway" => mosec_gateway::cli::main,
         "mosec-node-agent" => mosec_node_agent::cli::main,
         "mosec-control-plane" => mosec_control_plane::cli::main,

@@ -2,7 +2,7 @@
 //! `embedded` server, the `commands`, their grammars of `units` and their reader of `settings`.
 //!
 //! Contains only the Python bindings. The implementations are in `mosec-shm-ring`, the gateway, the agent and
-//! `mosectl`.
+//! the crates of `mosectl`.
 
 mod channel;
 mod commands;

@@ -13,6 +13,6 @@ pub(crate) fn conda_hint(error: &str) -> Option<String> {
 #[pyfunction]
 pub(crate) fn read_settings(manifest: &str) -> PyResult<String> {
     let invalid = |error: serde_json::Error| PyValueError::new_err(error.to_string());
-    let spec = mosectl::read_settings(&serde_json::from_str(manifest).map_err(invalid)?);
+    let spec = mosec_manifest::settings::read_settings(&serde_json::from_str(manifest).map_err(invalid)?);
     serde_json::to_string(&spec.map_err(|lines| PyValueError::new_err(lines.join("\n")))?).map_err(invalid)
 }

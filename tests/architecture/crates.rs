@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use anyhow::Context as _;
+
 use crate::workspace::{cargo, cargo_metadata, rows, text};
 
 /// The crates of this workspace from the bottom up, with those that each may use. The names lack the prefix `mosec-`.
@@ -32,13 +34,20 @@ const LAYERS: &[(&str, &str)] = &[
         "control-plane",
         "types files commit os bundle tls api telemetry scheduler",
     ),
+    ("manifest", "types files"),
+    ("cli", "types files tls api"),
+    ("client-tools", "types files os tls telemetry cli"),
     (
         "mosectl",
-        "types files commit os bundle tls api telemetry jobs provision scheduler gateway node-agent control-plane",
+        "types files os bundle tls api telemetry jobs provision scheduler manifest cli client-tools",
+    ),
+    (
+        "programs",
+        "types files commit os bundle tls api telemetry provision scheduler cli mosectl gateway node-agent control-plane",
     ),
     (
         "python",
-        "types files commit os shm-ring telemetry provision scheduler dispatch gateway node-agent control-plane mosectl",
+        "types files commit os shm-ring telemetry provision scheduler dispatch manifest gateway node-agent control-plane programs",
     ),
     ("tests", "types os tls api"),
     ("bench-axum", ""),
@@ -49,6 +58,8 @@ const INDEPENDENT: &[(&str, &str)] = &[
     ("control-plane", "link"),
     ("jobs", "link"),
     ("dispatch", "tonic"),
+    ("manifest", "tonic"),
+    ("mosectl", "gateway node-agent control-plane link"),
     ("scheduler", "tonic openraft"),
 ];
 
@@ -86,8 +97,13 @@ fn crates_have_only_allowed_dependencies() -> anyhow::Result<()> {
 
 #[test]
 fn independent_crates_do_not_compile_each_other() -> anyhow::Result<()> {
+    let metadata = cargo_metadata()?;
     for (name, others) in INDEPENDENT {
-        let package = format!("--package=mosec-{name}");
+        let mut packages = rows(&metadata["packages"]).map(|package| text(&package["name"]));
+        let package = packages
+            .find(|it| short_name(it) == *name)
+            .context("unknown crate")?;
+        let package = format!("--package={package}");
         let tree = cargo(&["tree", "--offline", "--prefix=none", &package])?;
         let compiled = BTreeSet::from_iter(
             tree.lines()

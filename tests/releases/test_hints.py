@@ -23,6 +23,10 @@ OWNERS = {
     "crates/scheduler": ["mosec-control-plane"],
     "crates/scheduler/src/reports/jobs.rs": ["mosec-gateway"],
     "crates": ["mosectl", *DAEMONS, SCRIPT],
+    "crates/cli": ["mosectl"],
+    "crates/client-tools": ["mosectl"],
+    "crates/manifest": ["mosectl"],
+    "crates/programs": ["mosectl"],
     "gateway/src": ["mosec-gateway", SCRIPT],
     "mosectl/src": ["mosectl"],
     "mosectl/src/commands/explain": ["mosectl explain", *DAEMONS, SCRIPT],
@@ -42,12 +46,12 @@ SHARED = {
     ("crates/scheduler", "--in-place"): DEPLOY + RESTART,
     ("mosectl/src/commands/health", "--admin"): DAEMONS,
     ("mosectl/src/commands/manifest.rs", "--timeout"): [SCRIPT],
-    ("mosectl/src/commands/up.rs", "--keys"): DEPLOY,
+    ("crates/programs/src/commands/up.rs", "--keys"): DEPLOY,
     ("mosectl/src/connect", "--ca-dir"): ["mosec-control-plane"],
     ("mosectl/src/deploy/lost_jobs.rs", "--parallel"): ["mosectl key create"],
     ("mosectl/src/deploy/lost_jobs.rs", "--pipelines"): ["mosectl key create"],
     ("mosectl/src/deploy/lost_jobs.rs", "--rate"): ["mosectl key create"],
-    ("mosectl/src/manifest", "--worker-env"): ["mosec-node-agent"],
+    ("crates/manifest/src", "--worker-env"): ["mosec-node-agent"],
     ("python-worker/python/mosec/_options", "--otlp-endpoint"): ["mosec-gateway"],
     ("python-worker/python/mosec/_user_code", "--check"): DEPLOY,
     ("python-worker/python/mosec/_user_code", "--source"): DEPLOY,
@@ -100,7 +104,7 @@ def strings(path: Path) -> Iterator[str]:
 def problems(file: str, text: str, commands: Commands) -> Iterator[str]:
     owners = OWNERS[max(filter(file.startswith, OWNERS), key=len)].copy()
     text = re.sub(r"`gh [^`]*`", "", text)  # the command line of GitHub
-    own = re.match(r"mosectl/src/commands/(\w+)", file)
+    own = re.match(r"(?:mosectl|crates/programs)/src/commands/(\w+)", file)
     if owners == ["mosectl"] and own and f"mosectl {own[1]}" in commands:
         owners = [f"mosectl {own[1]}"]
     for quote, command, rest in COMMAND.findall(text):

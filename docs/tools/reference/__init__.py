@@ -1,4 +1,4 @@
-"""Generates the parts of docs/reference between their markers. mosectl/tests/metrics_page.rs generates the metrics."""
+"""Generates the parts of docs/reference between their markers. crates/programs/tests/metrics_page.rs generates the metrics."""
 
 import json
 import re

@@ -70,7 +70,7 @@ def _default(key: Schema) -> str:
 
 def _meaning(path: str, key: Schema, needs: list[str]) -> str:
     if "description" not in key:
-        raise ValueError(f"the key {path} has no description: add `.help(...)` in mosectl/src/manifest")
+        raise ValueError(f"the key {path} has no description: add `.help(...)` in crates/manifest/src")
     text = sentences(key["description"])
     if limit := key.get("maximum", key.get("maxItems")):
         text += f" At most {limit / 2**20:g} MiB." if _types(key) == ["size"] else f" At most {limit:,}."

@@ -2,11 +2,11 @@
 
 use std::num::NonZeroU32;
 
+use mosec_cli::failure::Result;
+use mosec_cli::options::Output;
 use mosec_types::units::parse_number;
 
 use crate::connect::{Connection, connect};
-use crate::failure::Result;
-use crate::options::Output;
 use crate::report::audit;
 
 #[derive(Debug, clap::Args)]
@@ -14,7 +14,7 @@ use crate::report::audit;
 Examples:
   mosectl audit --limit 20                 the latest 20 changes
   mosectl audit --output json | jq '.[] | select(.rejection != null)'")]
-pub(crate) struct Args {
+pub struct Args {
     /// Number of most recent records to show [default: all].
     #[arg(long, value_parser = |text: &str| parse_number(text).map(NonZeroU32::get))]
     limit: Option<u32>,

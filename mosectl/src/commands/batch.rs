@@ -1,10 +1,11 @@
 //! `mosectl batch`: gets a result for each line, row or file.
 
-use crate::batch::{self, Api, Settings};
-use crate::failure::{Failure, Result};
-use crate::options::Output;
-use crate::options::http::{HttpArgs, parse_url};
-use crate::options::stdio::is_stdio;
+use mosec_cli::failure::{Failure, Result};
+use mosec_cli::options::Output;
+use mosec_cli::options::http::{HttpArgs, parse_url};
+use mosec_cli::options::stdio::is_stdio;
+use mosec_client_tools::batch;
+use mosec_client_tools::batch::{Api, Settings};
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
@@ -15,7 +16,7 @@ Examples:
   mosectl batch http://127.0.0.1:8000/inference reviews.csv results.csv
   mosectl batch http://127.0.0.1:8000/classify photos labels.csv --retry-failed
   mosectl batch https://models.example.com/v1/embeddings texts.jsonl vectors.jsonl -H @headers.txt")]
-pub(crate) struct Args {
+pub struct Args {
     /// URL of a route with `jobs`, such as `http://127.0.0.1:8000/inference`.
     url: String,
     #[command(flatten)]

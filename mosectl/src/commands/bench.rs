@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
-
-use crate::bench::{self, Plan, RequestArgs, Target};
-use crate::failure::{Failure, Result};
-use crate::options::{Output, parse_timeout};
+use mosec_cli::failure::{Failure, Result};
+use mosec_cli::options::{Output, parse_timeout};
+use mosec_client_tools::bench;
+use mosec_client_tools::bench::{Plan, RequestArgs, Target};
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
@@ -15,7 +15,7 @@ Examples:
   mosectl bench http://127.0.0.1:8000/inference -d @requests.jsonl --max-p99 200ms
   mosectl bench http://127.0.0.1:8000/ocr -d @images -c 1,8,64 --duration 30s
   mosectl bench https://models.example.com/transcribe -F file=@talk.wav -H @headers.txt")]
-pub(crate) struct Args {
+pub struct Args {
     /// Numbers of clients to measure, such as 1,8,64. By default, the number doubles until the rate stops growing,
     /// requests fail, or the latency exceeds --max-p99.
     #[arg(short, long, value_name = "N,...", value_delimiter = ',', value_parser = parse_clients)]

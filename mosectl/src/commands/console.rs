@@ -3,13 +3,14 @@
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
 
+use mosec_cli::failure::{Failure, Result};
+use mosec_cli::terminal;
+use mosec_cli::terminal::print_to_stderr;
 use mosec_telemetry::stop_on_signal;
 
 use crate::connect::{Connection, connect_for_write};
 use crate::console::token::Token;
 use crate::console::{Console, DEFAULT_ADDRESS, listen, url_of};
-use crate::failure::{Failure, Result};
-use crate::terminal::{self, print_to_stderr};
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
@@ -20,7 +21,7 @@ Examples:
   mosectl console --token-file console.token --print-link https://console.example.com
 
 The link contains a token. Anyone who has it and can reach the port acts with your identity.")]
-pub(crate) struct Args {
+pub struct Args {
     /// Address on which the console listens, with plain HTTP. Port 0 selects any free port.
     #[arg(long, value_name = "HOST:PORT", default_value = DEFAULT_ADDRESS, value_parser = parse_listen)]
     listen: String,

@@ -1,19 +1,19 @@
 //! `mosectl delete`: deletes a pipeline.
 
+use mosec_cli::failure::{Result, hint_if_no_pipeline};
+use mosec_cli::options::Output;
 use mosec_types::PipelineName;
 use serde_json::json;
 
 use crate::connect::{Connection, connect_for_write};
 use crate::deploy::lost_jobs::{self, Next};
 use crate::deploy::{gateways, print_warnings};
-use crate::failure::{Result, hint_if_no_pipeline};
-use crate::options::Output;
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   mosectl delete ocr")]
-pub(crate) struct Args {
+pub struct Args {
     /// Name of the pipeline.
     pipeline: PipelineName,
     #[arg(short, long, value_enum, default_value_t)]

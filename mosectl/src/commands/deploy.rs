@@ -4,6 +4,10 @@ use std::time::Duration;
 
 use mosec_api::ControlError;
 use mosec_api::proto::PlanResponse;
+use mosec_cli::failure::Result;
+use mosec_cli::options::file::PipelineFile;
+use mosec_cli::options::{Output, parse_timeout};
+use mosec_cli::terminal::print_to_stderr;
 use mosec_types::spec::PLAYGROUND_PATH;
 use mosec_types::{PipelineName, Revision};
 
@@ -11,10 +15,6 @@ use crate::connect::{Cluster, Connection, connect_for_write, fetch_report};
 use crate::deploy::load::{SpecOptions, load_spec};
 use crate::deploy::lost_jobs::{self, Next};
 use crate::deploy::{bundle, follow, gateways, identical_revision, prepare, print_warnings, routes, weights};
-use crate::failure::Result;
-use crate::options::file::PipelineFile;
-use crate::options::{Output, parse_timeout};
-use crate::terminal::print_to_stderr;
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
@@ -25,7 +25,7 @@ Examples:
   mosectl deploy server.py --name ocr -- --timeout 5000
   mosectl deploy server.py --if-changed    in a job that runs for each commit
   mosectl deploy server.py --in-place      if the old and the new model do not both fit")]
-pub(crate) struct Args {
+pub struct Args {
     #[command(flatten)]
     file: PipelineFile,
     #[command(flatten)]

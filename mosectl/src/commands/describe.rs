@@ -1,13 +1,14 @@
 //! `mosectl describe`: shows details of a pipeline or node.
 
+use mosec_cli::failure::{Failure, Result};
+use mosec_cli::options::Output;
 use mosec_types::{NodeId, PipelineName};
 
 use crate::connect::{Connection, connect};
-use crate::failure::{Failure, Result};
 use crate::fetch::describe::{fetch_node, fetch_pipeline};
-use crate::options::Output;
-use crate::options::watch::{self, Watch};
 use crate::report::describe::{NodeDescription, PipelineDescription};
+use crate::watch;
+use crate::watch::Watch;
 
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
@@ -17,7 +18,7 @@ Examples:
   mosectl describe ocr --watch    the same, updated continuously
   mosectl describe node gpu-3     a node's resources and replicas
   mosectl describe pipeline node  a pipeline whose name is also a subcommand")]
-pub(crate) struct Args {
+pub struct Args {
     #[command(subcommand)]
     kind: Option<Kind>,
     /// Name of the pipeline.

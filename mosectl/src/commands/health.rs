@@ -7,11 +7,10 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::{Request, StatusCode};
 use mosec_api::parse_address;
+use mosec_cli::failure::Result;
+use mosec_cli::options::Output;
 use mosec_tls::http::{Client, Trust};
 use serde_json::json;
-
-use crate::failure::Result;
-use crate::options::Output;
 
 /// Maximum size of a response. Responses are a word or a sentence.
 const MAX_RESPONSE_BYTES: usize = 16 << 10;
@@ -21,7 +20,7 @@ const MAX_RESPONSE_BYTES: usize = 16 << 10;
 Examples:
   mosectl health 127.0.0.1:9400            any process, by its --admin address
   mosectl health 127.0.0.1:8000            a gateway without --admin, by its client port")]
-pub(crate) struct Args {
+pub struct Args {
     /// Admin address of a process, or address of a gateway, as host:port. If a gateway uses TLS, its certificate is not
     /// checked.
     #[arg(value_parser = parse_address)]

@@ -1,15 +1,15 @@
 //! `mosectl history`: lists the deployments of a pipeline.
 
+use mosec_cli::failure::{Result, hint_if_no_pipeline};
+use mosec_cli::options::Output;
 use mosec_types::PipelineName;
 
 use crate::connect::{Connection, connect};
-use crate::failure::{Result, hint_if_no_pipeline};
-use crate::options::Output;
 use crate::report::history;
 use crate::report::status::scaling;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub struct Args {
     /// Name of the pipeline.
     pipeline: PipelineName,
     /// List the recent starts, stops and changes of size instead of the deployments.

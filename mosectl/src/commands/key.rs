@@ -5,6 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use clap::Subcommand;
+use mosec_cli::failure::{Failure, Result};
+use mosec_cli::options::Output;
+use mosec_cli::terminal;
 use mosec_tls::{API_KEY_PREFIX, generate_api_key, hash_api_key, parse_lifetime};
 use mosec_types::feature::Feature;
 use mosec_types::{ApiKey, KeyHash, KeyName, Rate, Scope};
@@ -12,13 +15,10 @@ use serde_json::json;
 
 use crate::connect::{Cluster, Connection, connect, connect_for_write};
 use crate::deploy::{features, gateways, lost_jobs, print_warnings};
-use crate::failure::{Failure, Result};
-use crate::options::Output;
 use crate::report::keys;
-use crate::terminal;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub struct Args {
     #[command(subcommand)]
     action: Action,
 }

@@ -4,15 +4,16 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use mosec_api::{ClientConfig, ControlClient, JoinError, JoinTarget};
+use mosec_cli::failure::{Failure, Result};
+use mosec_cli::options::Output;
+use mosec_cli::terminal;
+use mosec_cli::terminal::Progress;
 use mosec_tls::{Identity, LiveIdentity, Role};
 
 use crate::connect::context::{ContextDir, ContextState};
 use crate::connect::login::{Login, LoginDir, join_failure, join_with_progress};
 use crate::connect::{ControlPlaneAddresses, pki};
-use crate::failure::{Failure, Result};
-use crate::options::Output;
 use crate::report::identities;
-use crate::terminal::{self, Progress};
 
 /// Roles of users. Tokens for other roles are for processes.
 const USER_ROLES: &[Role] = &[Role::Admin, Role::Deployer, Role::Viewer];
@@ -22,7 +23,7 @@ const USER_ROLES: &[Role] = &[Role::Admin, Role::Deployer, Role::Viewer];
 Examples:
   mosectl login --token mosec1_... --control-plane 10.0.0.1:7400,10.0.0.2:7400
   mosectl login --renew                    before the certificate expires")]
-pub(crate) struct Args {
+pub struct Args {
     /// Join token that an admin created with `mosectl token create`, or @FILE to read it from a file.
     #[arg(
         long,

@@ -8,13 +8,13 @@ use anyhow::{Context as _, anyhow};
 use clap::ValueEnum;
 use mosec_api::proto;
 use mosec_api::proto::logs_reply::Part;
+use mosec_cli::failure::Result;
+use mosec_cli::terminal;
 
 use crate::connect::{Cluster, Connection, connect};
-use crate::failure::Result;
 use crate::fetch::logs::filter::Filter;
 use crate::fetch::logs::{LogSink, read_logs};
 use crate::report::logs::{Entry, LogPositions, Style, node_problem};
-use crate::terminal;
 
 /// Maximum number of replicas to list if the requested one has no logs.
 const MAX_LISTED_REPLICAS: usize = 10;
@@ -31,7 +31,7 @@ Examples:
 
 Each line starts with STAGE/REPLICA@NODE rREVISION, followed by '|' for a line of the worker, or by '*' for a message
 of the node agent about the worker.")]
-pub(crate) struct Args {
+pub struct Args {
     #[command(flatten)]
     filter: Filter,
     /// Start each line with its time.

@@ -4,19 +4,19 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use mosec_cli::failure::{Failure, Result};
+use mosec_cli::terminal;
+use mosec_manifest::Manifest;
+use mosec_manifest::write::{Extras, to_yaml};
 
 use crate::deploy::load::{SpecOptions, describe_script, extension_of};
-use crate::failure::{Failure, Result};
-use crate::manifest::Manifest;
-use crate::manifest::write::{Extras, to_yaml};
-use crate::terminal;
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   mosectl manifest server.py > pipeline.yaml
   mosectl manifest server.py --name ocr -- --timeout 5000    with the arguments that you pass to `deploy`")]
-pub(crate) struct Args {
+pub struct Args {
     /// MOSEC script, or a directory that contains a server.py.
     script: PathBuf,
     #[command(flatten)]

@@ -1,12 +1,10 @@
 //! One module for each command, with its arguments and implementation.
 
 pub(crate) mod audit;
-pub(crate) mod backup;
 pub(crate) mod batch;
 pub(crate) mod bench;
 pub(crate) mod ca;
 pub(crate) mod cluster;
-pub(crate) mod completions;
 pub(crate) mod console;
 pub(crate) mod delete;
 pub(crate) mod deploy;
@@ -19,11 +17,9 @@ pub(crate) mod jobs;
 pub(crate) mod key;
 pub(crate) mod login;
 pub(crate) mod logs;
-pub(crate) mod man;
 pub(crate) mod manifest;
 pub(crate) mod node;
 pub(crate) mod plan;
-pub(crate) mod restore;
 pub(crate) mod rollback;
 pub(crate) mod rollout;
 pub(crate) mod scale;
@@ -31,4 +27,3 @@ pub(crate) mod schema;
 pub(crate) mod secret;
 pub(crate) mod status;
 pub(crate) mod token;
-pub(crate) mod up;

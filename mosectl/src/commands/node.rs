@@ -3,18 +3,19 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
+use mosec_cli::failure::{Failure, Result, call_failure};
+use mosec_cli::format::indent;
+use mosec_cli::options::{Output, parse_timeout};
+use mosec_cli::terminal::{Progress, print_to_stderr, sanitize};
 use mosec_types::NodeId;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
 use crate::connect::{Cluster, Connection, connect, connect_for_write, fetch_report};
-use crate::failure::{Failure, Result, call_failure};
-use crate::options::watch::{self, Watch};
-use crate::options::{Output, parse_timeout};
-use crate::report::format::indent;
 use crate::report::status::{Report, node_list};
-use crate::terminal::{Progress, print_to_stderr, sanitize};
+use crate::watch;
+use crate::watch::Watch;
 
 /// Interval between checks whether a node is drained.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -22,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const ROOM_CHECK_TIME: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub struct Args {
     #[command(subcommand)]
     command: Command,
 }

@@ -4,6 +4,11 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, anyhow};
 use mosec_api::proto;
+use mosec_cli::failure::{Failure, Result, VERSION_MISMATCH};
+use mosec_cli::format::{count, new_table};
+use mosec_cli::options::Output;
+use mosec_cli::options::file::PipelineFile;
+use mosec_cli::terminal;
 use mosec_types::topology::{Deployment, Phase, Placement, unreserved_gpu_users};
 use mosec_types::{PipelineSpec, Revision};
 use serde::Serialize;
@@ -12,17 +17,12 @@ use crate::connect::{Cluster, Connection, connect};
 use crate::deploy::load::SpecOptions;
 use crate::deploy::lost_jobs::{self, Next};
 use crate::deploy::{bundle, difference, identical_revision, prepare, print_warnings, routes};
-use crate::failure::{Failure, Result, VERSION_MISMATCH};
-use crate::options::Output;
-use crate::options::file::PipelineFile;
-use crate::report::format::{count, new_table};
-use crate::terminal;
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   mosectl plan pipeline.yaml               what would change, and where replicas would go")]
-pub(crate) struct Args {
+pub struct Args {
     #[command(flatten)]
     file: PipelineFile,
     #[command(flatten)]

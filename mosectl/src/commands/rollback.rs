@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use mosec_cli::failure::{Result, pipeline_call_failure};
+use mosec_cli::options::{Output, parse_timeout};
 use mosec_types::{PipelineName, Revision};
 
 use crate::connect::{Connection, connect_for_write};
 use crate::deploy::lost_jobs::{self, Next};
 use crate::deploy::{follow, print_warnings};
-use crate::failure::{Result, pipeline_call_failure};
-use crate::options::{Output, parse_timeout};
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
@@ -17,7 +17,7 @@ Examples:
   mosectl rollback ocr 12                  to a revision listed by `mosectl history ocr`
 
 To end a rollout in progress, use `mosectl rollout abort`, which keeps the serving revision.")]
-pub(crate) struct Args {
+pub struct Args {
     /// Name of the pipeline.
     pipeline: PipelineName,
     /// Revision to return to [default: the one that served before].

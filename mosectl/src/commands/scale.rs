@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mosec_api::ControlError;
+use mosec_cli::failure::{Failure, Result, pipeline_call_failure};
+use mosec_cli::options::{Output, parse_timeout};
+use mosec_cli::terminal::{print_to_stderr, sanitize};
 use mosec_types::PipelineName;
 use serde_json::json;
 use tonic::Code;
 
 use crate::connect::{Connection, connect_for_write};
 use crate::deploy::follow;
-use crate::failure::{Failure, Result, pipeline_call_failure};
-use crate::options::{Output, parse_timeout};
-use crate::terminal::{print_to_stderr, sanitize};
 use crate::usage::HOW_TO_STOP;
 
 #[derive(Debug, clap::Args)]
@@ -20,7 +20,7 @@ use crate::usage::HOW_TO_STOP;
 Examples:
   mosectl scale ocr recognise=6
   mosectl scale ocr decode=2 recognise=6 --no-wait")]
-pub(crate) struct Args {
+pub struct Args {
     /// Name of the pipeline.
     pipeline: PipelineName,
     /// Replicas of a stage, such as decode=4. Other stages do not change.

@@ -1,8 +1,8 @@
 //! `mosectl schema`: prints the JSON Schema of manifests, for editors.
 
-use crate::failure::Result;
-use crate::{manifest, terminal};
+use mosec_cli::failure::Result;
+use mosec_cli::terminal;
 
 pub(crate) fn run() -> Result {
-    Ok(terminal::print(&manifest::json_schema())?)
+    Ok(terminal::print(&mosec_manifest::json_schema())?)
 }

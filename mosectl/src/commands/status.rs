@@ -1,12 +1,13 @@
 //! `mosectl status`: shows the state of the cluster.
 
+use mosec_cli::failure::Result;
+use mosec_cli::options::Output;
 use mosec_types::PipelineName;
 
 use crate::connect::{Cluster, Connection, connect, fetch_pipeline_report, fetch_report};
-use crate::failure::Result;
-use crate::options::Output;
-use crate::options::watch::{self, Watch};
 use crate::report::status::{Report, health, table};
+use crate::watch;
+use crate::watch::Watch;
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
@@ -16,7 +17,7 @@ Examples:
   mosectl status --watch                   update continuously
   mosectl status --exit-code               in a script
   mosectl status --output json | jq -r '.nodes[] | select(.health != \"up\").name'")]
-pub(crate) struct Args {
+pub struct Args {
     /// Leave out all other pipelines, also for --exit-code.
     pipeline: Option<PipelineName>,
     /// Exit with 1 unless all members, nodes and pipelines are healthy, and a gateway is up.

@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use mosec_api::{NEVER_MS, TokenSpec};
+use mosec_cli::failure::Result;
+use mosec_cli::options::Output;
+use mosec_cli::terminal;
 use mosec_tls::{JoinToken, Role, UNLIMITED_USES, parse_lifetime};
 use mosec_types::NodeId;
 use serde_json::json;
 
 use crate::connect::{Connection, connect, connect_for_write};
-use crate::failure::Result;
-use crate::options::Output;
 use crate::report::tokens;
-use crate::terminal;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub struct Args {
     #[command(subcommand)]
     action: Action,
 }

@@ -16,20 +16,20 @@ const FILE: &str = "context.json";
 
 /// Addresses and identity of a running `mosectl up`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Context {
+pub struct Context {
     /// Addresses of the control plane, as `host:port`.
-    pub(crate) control_plane: Vec<String>,
+    pub control_plane: Vec<String>,
     /// Directory with the operator's certificate and key.
-    pub(crate) identity: PathBuf,
+    pub identity: PathBuf,
     /// URL of the gateway, such as `http://127.0.0.1:8000`.
-    pub(crate) gateway: String,
+    pub gateway: String,
     /// Id of the process that wrote this file.
-    pub(crate) pid: u32,
+    pub pid: u32,
 }
 
 /// Reason why the context file cannot be read or written.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ContextError {
+pub enum ContextError {
     #[error("{} must be a directory that only this user can access", .0.display())]
     NotPrivate(PathBuf),
     #[error("cannot access {}", path.display())]
@@ -43,7 +43,7 @@ pub(crate) enum ContextError {
 
 /// Directory of the context file.
 #[derive(Debug, Clone)]
-pub(crate) struct ContextDir(PathBuf);
+pub struct ContextDir(PathBuf);
 
 /// State of the context file.
 #[derive(Debug, PartialEq, Eq)]
@@ -56,13 +56,13 @@ pub(crate) enum ContextState {
 
 /// Published context file, which is removed on drop.
 #[derive(Debug)]
-pub(crate) struct PublishedContext {
+pub struct PublishedContext {
     path: PathBuf,
 }
 
 impl ContextDir {
     /// Returns the current user's directory.
-    pub(crate) fn for_current_user() -> Self {
+    pub fn for_current_user() -> Self {
         match std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from) {
             Some(dir) if dir.is_absolute() && dir.is_dir() => Self(dir.join("mosec")),
             _ => Self(PathBuf::from(format!("/tmp/mosec-{}", geteuid().as_raw()))),
@@ -90,7 +90,7 @@ impl ContextDir {
     }
 
     /// Writes the file. Returns `None` if another running process has published its own.
-    pub(crate) fn publish(&self, context: &Context) -> Result<Option<PublishedContext>, ContextError> {
+    pub fn publish(&self, context: &Context) -> Result<Option<PublishedContext>, ContextError> {
         let io_error = |path: &Path| {
             let path = path.to_owned();
             move |source| ContextError::Io { path, source }

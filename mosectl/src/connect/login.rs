@@ -5,12 +5,12 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use mosec_api::{JoinError, JoinTarget, load_or_join_with_progress};
+use mosec_cli::failure::{Exit, Failure, Result};
+use mosec_cli::terminal;
+use mosec_cli::terminal::Progress;
 use mosec_files::{durable, text};
 use mosec_tls::Identity;
 use serde::{Deserialize, Serialize};
-
-use crate::failure::{Exit, Failure, Result};
-use crate::terminal::{self, Progress};
 
 const FILE: &str = "login.json";
 const IDENTITY: &str = "identity";
@@ -23,12 +23,12 @@ pub(crate) struct Login {
 
 /// Directory of a user's login.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct LoginDir(PathBuf);
+pub struct LoginDir(PathBuf);
 
 impl LoginDir {
     /// Returns the current user's directory, `$XDG_CONFIG_HOME/mosec` or `~/.config/mosec`, or `None` if the user
     /// has no home directory.
-    pub(crate) fn for_current_user() -> Option<Self> {
+    pub fn for_current_user() -> Option<Self> {
         let absolute = |name: &str| {
             std::env::var_os(name)
                 .map(PathBuf::from)
@@ -43,7 +43,7 @@ impl LoginDir {
     }
 
     /// Returns the file with the secrets key of `mosectl up --data-dir`.
-    pub(crate) fn secrets_key(&self) -> PathBuf {
+    pub fn secrets_key(&self) -> PathBuf {
         self.0.join("up-secrets.key")
     }
 

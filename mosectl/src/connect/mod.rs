@@ -1,9 +1,9 @@
 //! Finds the control plane from flags, environment variables, a running `mosectl up` or the login, in this order.
 
-pub(crate) mod context;
+pub mod context;
 mod identity;
-pub(crate) mod login;
-pub(crate) mod pki;
+pub mod login;
+pub mod pki;
 pub(crate) mod steps;
 
 use std::path::PathBuf;
@@ -13,6 +13,8 @@ use anyhow::{Context as _, anyhow};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, FromArgMatches};
 use mosec_api::{ClientConfig, ControlClient, ControlError, parse_address};
+use mosec_cli::failure::{Exit, Failure, Result, VERSION_MISMATCH};
+use mosec_cli::terminal;
 use mosec_tls::Fingerprint;
 use mosec_types::PipelineName;
 use tonic::Code;
@@ -20,9 +22,7 @@ use tonic::Code;
 use crate::connect::context::{Context, ContextDir, ContextState};
 use crate::connect::identity::StoredIdentity;
 use crate::connect::login::LoginDir;
-use crate::failure::{Exit, Failure, Result, VERSION_MISMATCH};
 use crate::report::status::Report;
-use crate::terminal;
 
 /// Maximum time of a call, including retries. Longer than an election, but not longer than users want to wait.
 const CALL_TIMEOUT: Duration = Duration::from_secs(6);
@@ -33,7 +33,7 @@ pub(crate) const OUTAGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Options that select a control plane. By default, commands use that of a running `mosectl up`, or else that of the
 /// last `mosectl login`.
 #[derive(Debug)]
-pub(crate) struct Connection {
+pub struct Connection {
     flags: Flags,
     /// Whether the addresses come from `MOSEC_CONTROL_PLANE`, not from the flag.
     is_exported: bool,
@@ -96,7 +96,7 @@ impl clap::Args for Connection {
 /// Connection options before the command, as in `mosectl --identity DIR status`. Commands read them through
 /// [`Connection`].
 #[derive(Debug)]
-pub(crate) struct GlobalConnection;
+pub struct GlobalConnection;
 
 impl FromArgMatches for GlobalConnection {
     fn from_arg_matches(_: &ArgMatches) -> Result<Self, clap::Error> {
@@ -156,8 +156,8 @@ struct Target {
 }
 
 /// Client of a control plane, and details of its cluster.
-pub(crate) struct Cluster {
-    pub(crate) client: ControlClient,
+pub struct Cluster {
+    pub client: ControlClient,
     pub(crate) identity: StoredIdentity,
     /// URL of the gateway, such as `http://127.0.0.1:8000`, if known. The control plane does not know its gateways.
     pub(crate) gateway: Option<String>,
@@ -220,13 +220,13 @@ pub(crate) fn connect_for_write(args: &Connection) -> Result<Cluster> {
 }
 
 /// Creates a client. It connects on the first call.
-pub(crate) fn connect(args: &Connection) -> Result<Cluster> {
+pub fn connect(args: &Connection) -> Result<Cluster> {
     let target = choose_target(args, || Ok(ContextDir::for_current_user().find()?), last_login)?;
     connect_to(target)
 }
 
 /// Creates a client for the cluster of a `mosectl up`.
-pub(crate) fn connect_to_local(context: &Context) -> Result<Cluster> {
+pub fn connect_to_local(context: &Context) -> Result<Cluster> {
     connect_to(Target {
         control_plane: context.control_plane.clone(),
         identity: context.identity.clone(),

@@ -8,17 +8,16 @@ use std::time::Duration;
 use std::{fs, io};
 
 use anyhow::Context as _;
+use mosec_cli::failure::Failure;
+use mosec_cli::terminal::print_to_stderr;
 use mosec_files::text;
 use mosec_tls::{ClusterCa, Fingerprint, Identity, Role};
-
-use crate::failure::Failure;
-use crate::terminal::print_to_stderr;
 
 /// Age after which identities are replaced. They expire after a year.
 const RENEW_AFTER: Duration = Duration::from_secs(300 * 24 * 60 * 60);
 
 /// Loads the certificate authority in `dir`. Creates it if `dir` does not exist.
-pub(crate) fn load_or_create_ca(dir: &Path) -> anyhow::Result<ClusterCa> {
+pub fn load_or_create_ca(dir: &Path) -> anyhow::Result<ClusterCa> {
     if dir.exists() {
         return ClusterCa::load(dir)
             .with_context(|| format!("cannot load the certificate authority in {}", dir.display()));
@@ -30,7 +29,7 @@ pub(crate) fn load_or_create_ca(dir: &Path) -> anyhow::Result<ClusterCa> {
 
 /// Loads the identity in `dir`. Issues a new one if it is missing, too old, or for another role, name or certificate
 /// authority.
-pub(crate) fn load_or_issue_identity(
+pub fn load_or_issue_identity(
     ca: &ClusterCa,
     dir: &Path,
     role: Role,

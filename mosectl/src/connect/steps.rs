@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use mosec_api::ControlError;
+use mosec_cli::failure::{Failure, Result};
+use mosec_cli::terminal::Progress;
 use tokio::time::{Instant, sleep};
-
-use crate::failure::{Failure, Result};
-use crate::terminal::Progress;
 
 /// Pause between two steps.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use mosec_api::ControlError;
+use mosec_cli::terminal::{print_to_stderr, sanitize};
 use mosec_tls::Renewal;
 use tokio::time::{Instant, sleep};
 
 use super::Console;
 use crate::connect::Cluster;
 use crate::fetch::whoami::fetch_identity;
-use crate::terminal::{print_to_stderr, sanitize};
 
 /// Short, because `mosectl ca rotate` waits for the renewal.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(2);

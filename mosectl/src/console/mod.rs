@@ -10,23 +10,23 @@ mod api;
 mod http;
 pub(crate) mod identity;
 mod sampler;
-pub(crate) mod token;
+pub mod token;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use mosec_cli::failure::{Failure, Result};
 use tokio::net::TcpListener;
 
 use self::sampler::Sampler;
 use self::token::Token;
 use crate::connect::Cluster;
-use crate::failure::{Failure, Result};
 
-pub(crate) const DEFAULT_ADDRESS: &str = "127.0.0.1:0";
+pub const DEFAULT_ADDRESS: &str = "127.0.0.1:0";
 
 /// State that all requests share.
-pub(crate) struct Console {
+pub struct Console {
     cluster: Cluster,
     token: Token,
     sampler: Sampler,
@@ -36,7 +36,7 @@ pub(crate) struct Console {
 }
 
 impl Console {
-    pub(crate) fn new(cluster: Cluster, token: Token) -> Self {
+    pub fn new(cluster: Cluster, token: Token) -> Self {
         Self {
             cluster,
             token,
@@ -47,7 +47,7 @@ impl Console {
     }
 
     /// Serves until the future is dropped, which closes all connections.
-    pub(crate) async fn run(self, listener: TcpListener) {
+    pub async fn run(self, listener: TcpListener) {
         let console = Arc::new(self);
         tokio::join!(
             http::serve(listener, &console),
@@ -58,7 +58,7 @@ impl Console {
 }
 
 /// Listens on `host:port`. Also returns the URL for a browser on this host.
-pub(crate) async fn listen(address: &str) -> Result<(TcpListener, String)> {
+pub async fn listen(address: &str) -> Result<(TcpListener, String)> {
     let listener = TcpListener::bind(address)
         .await
         .with_context(|| format!("cannot listen on {address}"));

@@ -12,10 +12,10 @@ const MIN_LENGTH: usize = 32;
 /// Characters besides letters and digits that stay unchanged in a link and in a header.
 const PUNCTUATION: &str = "-_.~+/=";
 
-pub(crate) struct Token(String);
+pub struct Token(String);
 
 impl Token {
-    pub(crate) fn random() -> Self {
+    pub fn random() -> Self {
         Self(generate_api_key().split_off(API_KEY_PREFIX.len()))
     }
 
@@ -45,7 +45,7 @@ impl Token {
     }
 
     /// Adds the token as a fragment, which browsers send to no server or proxy.
-    pub(crate) fn link(&self, url: &str) -> String {
+    pub fn link(&self, url: &str) -> String {
         format!("{url}#token={}", self.0)
     }
 

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use mosec_manifest::conda_file::CondaFile;
 use mosec_types::PipelineSpec;
 use mosec_types::resources::VISIBLE_DEVICES;
 use mosec_types::spec::PythonSource;
@@ -9,7 +10,6 @@ use mosec_types::spec::conda::{CHANNEL, FILE, SELECTOR, from_debian};
 
 use super::print_warnings;
 use super::requirements::{below, mark_path};
-use crate::manifest::conda_file::CondaFile;
 
 /// Makes the path of the file relative to the source directory, if it is inside.
 pub(super) fn shorten_path(source: &mut PythonSource) {

@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mosec_cli::terminal::sanitize;
+use mosec_manifest::stage::{setting, table};
+use mosec_manifest::values;
 use mosec_scheduler::comparison::normalize;
 use mosec_types::{PipelineSpec, StageIndex, StageSpec};
 use serde_json::{Map, Value, json};
-
-use crate::manifest::stage::{setting, table};
-use crate::manifest::values;
-use crate::terminal::sanitize;
 
 /// Maximum length of a value that is shown in full, except for commands and arguments.
 const MAX_VALUE_CHARS: usize = 60;
@@ -263,10 +262,10 @@ fn needs_no_quotes(text: &str) -> bool {
 mod tests {
     use std::path::Path;
 
+    use mosec_manifest::Manifest;
     use mosec_scheduler::comparison::is_same;
 
     use super::*;
-    use crate::manifest::Manifest;
 
     fn compare_specs(before: &PipelineSpec, after: &PipelineSpec) -> serde_json::Result<Vec<String>> {
         let lines = compare(before, &[], after)?;

@@ -2,12 +2,12 @@
 
 use anyhow::Context as _;
 use mosec_api::proto::NodeHealth;
+use mosec_cli::failure::Result;
 use mosec_scheduler::state::format::BUILD;
 use mosec_types::PipelineSpec;
 use mosec_types::feature::{Feature, Features, Unsupported};
 
 use crate::connect::Cluster;
-use crate::failure::Result;
 
 const CONTEXT: &str = "cannot get the features of the control plane";
 

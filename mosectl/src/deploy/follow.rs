@@ -6,6 +6,11 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use mosec_api::ControlError;
 use mosec_api::proto::{RevisionRecord, StatusResponse};
+use mosec_cli::failure::{Failure, Result, VERSION_MISMATCH};
+use mosec_cli::format::indent;
+use mosec_cli::options::Output;
+use mosec_cli::terminal;
+use mosec_cli::terminal::Progress;
 use mosec_types::rollout::MIN_STEP_TIMEOUT;
 use mosec_types::{PipelineName, Revision};
 use serde::Serialize;
@@ -15,11 +20,7 @@ use tokio::time::{Instant, sleep};
 use crate::connect::{Cluster, OUTAGE_TIMEOUT, fetch_report};
 use crate::deploy::gateways;
 use crate::deploy::rollout_deadline::{RolloutDeadline, WaitDecision};
-use crate::failure::{Failure, Result, VERSION_MISMATCH};
-use crate::options::Output;
-use crate::report::format::indent;
 use crate::report::status::{Report, RevisionReport, StageReport};
-use crate::terminal::{self, Progress};
 
 /// Interval between status requests. Short enough for a live display, and negligible load for the leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use mosec_api::proto::{GatewayStatus, StatusResponse};
+use mosec_cli::terminal::print_to_stderr;
 use tokio::time::{sleep, timeout};
 
 use crate::connect::Cluster;
-use crate::terminal::print_to_stderr;
 
 /// Longer than the 8 s after which a gateway leaves a member that does not respond.
 const TIMEOUT: Duration = Duration::from_secs(10);

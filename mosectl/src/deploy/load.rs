@@ -5,6 +5,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use mosec_bundle::Packed;
+use mosec_cli::failure::{Failure, Result};
+use mosec_cli::terminal::{print_to_stderr, sanitize};
+use mosec_manifest::Manifest;
 use mosec_types::spec::MAX_SPEC_BYTES;
 use mosec_types::{KeyPolicy, PipelineName, PipelineSpec, StageSpec, units};
 
@@ -12,9 +15,6 @@ use super::interpreter::{has_mosec, is_installed};
 use super::routes::RouteChange;
 use super::script::{self, FlagDefaults, InspectedScript, InspectedWorker, MissingPackages};
 use super::{bundle, conda, requirements};
-use crate::failure::{Failure, Result};
-use crate::manifest::Manifest;
-use crate::terminal::{print_to_stderr, sanitize};
 
 /// Options for creating a pipeline from a file.
 #[derive(Debug, clap::Args)]

@@ -20,7 +20,7 @@ mod requirements;
 mod resets;
 mod rollout_deadline;
 pub(crate) mod routes;
-pub(crate) mod script;
+pub mod script;
 pub(crate) mod weights;
 
 use std::path::Path;
@@ -28,6 +28,8 @@ use std::path::Path;
 use anyhow::Context as _;
 use mosec_api::proto::{DeploymentStatus, PlanResponse};
 use mosec_bundle::Packed;
+use mosec_cli::failure::{Failure, Result};
+use mosec_cli::terminal::{print_to_stderr, sanitize};
 use mosec_scheduler::comparison;
 use mosec_types::topology::{Deployment, Phase};
 use mosec_types::{PipelineName, PipelineSpec, Revision};
@@ -36,8 +38,6 @@ use self::load::{SpecOptions, extension_of, load_with_defaults, resolve_file};
 use self::routes::PathChanges;
 use self::weights::Weights;
 use crate::connect::{Cluster, check_scope};
-use crate::failure::{Failure, Result};
-use crate::terminal::{print_to_stderr, sanitize};
 
 /// Returns the specification, code and weights of a new revision, after all checks and warnings that `deploy` and `plan`
 /// have in common. Changes nothing in the cluster.

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
+use mosec_cli::failure::{Failure, Result};
+use mosec_cli::terminal::{print_to_stderr, sanitize};
 use mosec_provision::model_files::{
     allows_other_downloads, cache_warnings, find_pin, local_dir, model_dir_variable, path_warning,
 };
@@ -12,8 +14,6 @@ use mosec_types::{PipelineSpec, StageSpec};
 
 use super::interpreter::is_installed;
 use super::print_warnings;
-use crate::failure::{Failure, Result};
-use crate::terminal::{print_to_stderr, sanitize};
 
 const HUB_HINT: &str = "mosectl uses HF_TOKEN and HF_ENDPOINT of this host. It needs no hub if `revision` is a whole commit. \
      Other repositories than models need a prefix: kernels/, datasets/ or spaces/";

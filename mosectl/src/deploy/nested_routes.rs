@@ -1,9 +1,8 @@
 //! Warns if a route with models and one without take requests from each other.
 
+use mosec_cli::terminal::sanitize;
 use mosec_types::spec::contains_path;
 use mosec_types::{PipelineSpec, RouteSpec};
-
-use crate::terminal::sanitize;
 
 /// Returns at most one warning for each of the `running` pipelines.
 pub(super) fn warnings<'a>(new: &PipelineSpec, running: impl Iterator<Item = &'a PipelineSpec>) -> String {

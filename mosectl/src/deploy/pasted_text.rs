@@ -104,8 +104,9 @@ fn without_quoted_text(command: &str) -> String {
 mod tests {
     use std::path::Path;
 
+    use mosec_manifest::Manifest;
+
     use super::*;
-    use crate::manifest::Manifest;
 
     #[test]
     fn shell_syntax_counts_only_outside_quotes() {

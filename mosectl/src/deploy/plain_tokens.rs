@@ -2,9 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use mosec_cli::terminal::sanitize;
 use mosec_types::PipelineSpec;
-
-use crate::terminal::sanitize;
 
 /// Beginnings of the tokens of Hugging Face, OpenAI and similar APIs, GitHub, GitLab and PyPI.
 const PREFIXES: [&str; 6] = ["hf_", "sk-", "ghp_", "github_pat_", "glpat-", "pypi-"];

@@ -5,15 +5,14 @@
 
 use std::path::{Path, PathBuf};
 
+use mosec_cli::terminal::{print_to_stderr, sanitize};
+use mosec_manifest::with_plain_blanks;
 use mosec_provision::code::{RequirementInputs, Requirements};
 use mosec_provision::inherited_env::InheritedEnv;
 use mosec_types::PipelineSpec;
 use mosec_types::requirements::{REINSTALL_COMMENT, hide_passwords, may_use_source};
 use mosec_types::spec::conda::{WORKER_PYTHONS, allows_python, python_versions};
 use mosec_types::spec::{MAX_REQUIREMENTS, MAX_SPEC_BYTES, PythonSource, check_requirement};
-
-use crate::manifest::with_plain_blanks;
-use crate::terminal::{print_to_stderr, sanitize};
 
 /// Files with which projects usually list their packages.
 const USUAL_FILES: [&str; 2] = ["requirements.txt", "pyproject.toml"];

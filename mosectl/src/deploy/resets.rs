@@ -1,8 +1,7 @@
 //! Finds settings of a serving revision that are not in the user's files, and that an update therefore resets.
 
+use mosec_cli::terminal::sanitize;
 use mosec_types::PipelineSpec;
-
-use crate::terminal::sanitize;
 
 /// Returns a warning for each setting that `new` resets. `replicas`: the number that each stage of `serving` has now.
 pub(crate) fn warnings(serving: &PipelineSpec, replicas: &[u32], new: &PipelineSpec) -> String {

@@ -6,12 +6,11 @@ use std::str::FromStr;
 
 use indexmap::IndexMap;
 use mosec_api::ControlError;
+use mosec_cli::failure::{Failure, Result};
+use mosec_cli::terminal::sanitize;
 use mosec_types::PipelineSpec;
 use mosec_types::spec::{DEFAULT_ROUTE, RESERVED_PATHS, RouteSpec};
 use serde_json::value::{RawValue, to_raw_value};
-
-use crate::failure::{Failure, Result};
-use crate::terminal::sanitize;
 
 /// A value of `--route`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -214,8 +213,9 @@ fn rename_in_openapi(text: &str, old: &str, new: &str) -> Option<String> {
 mod tests {
     use std::path::Path;
 
+    use mosec_manifest::Manifest;
+
     use super::*;
-    use crate::manifest::Manifest;
 
     const WORKER: &str = "worker: 'm:A'";
     const ENGINE: &str = "engine: 'serve {port}'";

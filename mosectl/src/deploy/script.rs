@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
+use mosec_cli::failure::{Failure, Result};
 use mosec_types::{KeyPolicy, PipelineName, PipelineSpec, StageSpec};
 use serde::Deserialize;
 use serde_json::json;
 
 use super::model_files::variables_for_imports;
-use crate::failure::{Failure, Result};
 
 /// Script names that say nothing about the service. The name of the directory is used instead.
 const GENERIC_NAMES: &[&str] = &["server", "serve", "main", "app", "service", "run", "__main__"];
@@ -284,7 +284,7 @@ pub(crate) fn absolute_interpreter(python: &str) -> std::io::Result<String> {
 
 /// Like [`absolute_interpreter`], but also checks that the interpreter starts. Otherwise, the error would only appear
 /// when the first worker starts.
-pub(crate) fn working_interpreter(python: &str) -> Result<String> {
+pub fn working_interpreter(python: &str) -> Result<String> {
     let path = absolute_interpreter(python)?;
     let explain = |error: anyhow::Error| {
         let error = error.context(format!("the Python interpreter {python:?} cannot be used"));
@@ -396,7 +396,7 @@ mod tests {
 
     fn pipeline() -> PipelineSpec {
         let text = "pipeline: p\nstages: [{name: a, worker: 'a:B'}]";
-        crate::manifest::Manifest::parse(text, "pipeline.yaml", Path::new("/"))
+        mosec_manifest::Manifest::parse(text, "pipeline.yaml", Path::new("/"))
             .unwrap()
             .spec
     }

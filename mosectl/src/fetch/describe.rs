@@ -2,11 +2,11 @@
 
 use anyhow::Context as _;
 use mosec_api::ControlError;
+use mosec_cli::failure::{Failure, Result, VERSION_MISMATCH};
 use mosec_types::{NodeId, PipelineName};
 use tonic::Code;
 
 use crate::connect::Cluster;
-use crate::failure::{Failure, Result, VERSION_MISMATCH};
 use crate::report::describe::{NodeDescription, PipelineDescription};
 
 pub(crate) async fn fetch_pipeline(cluster: &Cluster, name: &PipelineName) -> Result<PipelineDescription> {

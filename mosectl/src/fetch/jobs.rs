@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use mosec_cli::failure::{Failure, Result, VERSION_MISMATCH, new_call_failure};
 use mosec_jobs::operate::{Access, Action, Answer, Filter, Kind, Operation, merge_errors};
 use mosec_jobs::{Status, Store};
 use mosec_types::PipelineName;
 use mosec_types::units::{parse_choice, parse_duration, to_millis};
 
 use crate::connect::{Cluster, check_scope};
-use crate::failure::{Failure, Result, VERSION_MISMATCH, new_call_failure};
 use crate::report::jobs::{Changes, Details, Errors, List};
 
 pub(crate) const DEFAULT_ERROR_LIMIT: usize = 1000;

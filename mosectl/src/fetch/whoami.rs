@@ -1,12 +1,12 @@
 //! Checks that the cluster accepts an identity, and describes it.
 
 use anyhow::Context as _;
+use mosec_cli::failure::Result;
+use mosec_cli::format::format_time;
 use mosec_tls::to_unix_ms;
 use serde::Serialize;
 
 use crate::connect::Cluster;
-use crate::failure::Result;
-use crate::report::format::format_time;
 
 /// Scripts parse this as JSON, so do not remove or rename fields.
 #[derive(Debug, Serialize)]

@@ -6,9 +6,8 @@
 use std::fmt::Write as _;
 
 use mosec_api::proto;
+use mosec_cli::terminal::sanitize;
 use serde::Serialize;
-
-use crate::terminal::sanitize;
 
 /// Former history of the control plane.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

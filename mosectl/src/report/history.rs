@@ -1,10 +1,9 @@
 //! Formats the deployments of a pipeline for `mosectl history`.
 
 use mosec_api::proto;
+use mosec_cli::format::{dash, format_time, new_table, summarize_error};
+use mosec_cli::terminal::sanitize;
 use serde::Serialize;
-
-use super::format::{dash, format_time, new_table, summarize_error};
-use crate::terminal::sanitize;
 
 /// Deployment of a pipeline. Scripts parse this as JSON, so do not remove or rename fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -3,11 +3,10 @@
 use std::path::Path;
 
 use mosec_api::proto;
+use mosec_cli::format::{dash, format_time, new_table};
+use mosec_cli::terminal::sanitize;
 use mosec_tls::{Identity, to_unix_ms};
 use serde::Serialize;
-
-use super::format::{dash, format_time, new_table};
-use crate::terminal::sanitize;
 
 /// A user or process. Scripts parse this as JSON, so do not remove or rename fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

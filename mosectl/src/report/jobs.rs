@@ -1,10 +1,10 @@
 //! The results of `mosectl jobs`.
 
+use mosec_cli::format;
+use mosec_cli::format::{dash, format_size, format_time, new_table, summarize_error};
 use mosec_jobs::Status;
 use mosec_jobs::operate::{Action, Answer, ErrorGroup, Item, Kind};
 use serde::Serialize;
-
-use super::format::{self, dash, format_size, format_time, new_table, summarize_error};
 
 #[derive(Default, Serialize)]
 pub(crate) struct List {

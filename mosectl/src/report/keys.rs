@@ -1,10 +1,9 @@
 //! Formats API keys for `mosectl key list`.
 
 use mosec_api::proto;
+use mosec_cli::format::{dash, format_time, new_table};
+use mosec_cli::terminal::sanitize;
 use serde::Serialize;
-
-use super::format::{dash, format_time, new_table};
-use crate::terminal::sanitize;
 
 /// API key. Scripts parse this as JSON, so do not remove or rename fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -6,11 +6,10 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use chrono::SecondsFormat;
 use mosec_api::proto::OutputStream;
 use mosec_api::{MAX_POSITIONS, proto};
+use mosec_cli::format::format_time_as;
+use mosec_cli::terminal::{sanitize, sanitize_output};
 use mosec_telemetry::json_log_to_text;
 use serde::Serialize;
-
-use crate::report::format::format_time_as;
-use crate::terminal::{sanitize, sanitize_output};
 
 /// Colours of prefixes, readable on light and dark backgrounds: cyan, yellow, green, magenta, blue, red.
 const COLOURS: [u8; 6] = [36, 33, 32, 35, 34, 31];

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use mosec_api::proto;
+use mosec_cli::format::{dash, new_table};
+use mosec_cli::terminal::sanitize;
 use serde::Serialize;
 
 use super::Watchable;
-use super::format::{dash, new_table};
-use crate::terminal::sanitize;
 
 /// Members of the control plane and their failure tolerance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -1,9 +1,7 @@
 //! Formats the responses of the control plane as tables and JSON, without side effects.
 
 pub(crate) mod audit;
-pub(crate) mod backup;
 pub(crate) mod describe;
-pub(crate) mod format;
 pub(crate) mod former_history;
 pub(crate) mod history;
 pub(crate) mod identities;
@@ -13,7 +11,7 @@ pub(crate) mod logs;
 pub(crate) mod members;
 pub(crate) mod rollout;
 pub(crate) mod secrets;
-pub(crate) mod status;
+pub mod status;
 pub(crate) mod tokens;
 
 use serde::Serialize;

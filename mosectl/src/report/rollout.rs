@@ -1,9 +1,10 @@
 //! Formats the revisions of a pipeline for `mosectl rollout status`.
 
-use super::format::{dash, indent, new_table, summarize_error};
+use mosec_cli::format::{dash, indent, new_table, summarize_error};
+use mosec_cli::terminal::sanitize;
+
 use super::status::table::without_corrected;
 use super::status::{RevisionReport, StageReport};
-use crate::terminal::sanitize;
 
 /// Formats the revisions as a table, followed by the conditions for which they wait.
 pub(crate) fn render(revisions: &[RevisionReport]) -> String {

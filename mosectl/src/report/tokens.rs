@@ -1,11 +1,10 @@
 //! Formats join tokens for `mosectl token list`.
 
 use mosec_api::{NEVER_MS, proto};
+use mosec_cli::format::{dash, format_time, new_table};
+use mosec_cli::terminal::sanitize;
 use mosec_tls::UNLIMITED_USES;
 use serde::Serialize;
-
-use super::format::{dash, format_time, new_table};
-use crate::terminal::sanitize;
 
 /// Join token. Scripts parse this as JSON, so do not remove or rename fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

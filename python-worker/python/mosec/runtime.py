@@ -170,7 +170,7 @@ def _read_settings(stage: Runtime) -> dict[str, Any]:
 
 
 def request_timeout(routes: Iterable[Sequence[Runtime]], default: int) -> int:
-    """Returns the timeout of requests in ms, for a service that sets none. Same as in mosectl/src/manifest/timeout.rs.
+    """Returns the timeout of requests in ms, for a service that sets none. Same as in crates/manifest/src/timeout.rs.
 
     If the timeouts that the stages of a route set exceed `default`, it is added to them as time for the queues.
     """

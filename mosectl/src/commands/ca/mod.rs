@@ -6,18 +6,18 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use clap::Subcommand;
+use mosec_cli::failure::{Failure, Result};
+use mosec_cli::options::Output;
 use mosec_tls::{Claims, ClusterCa, LEAF_LIFETIME, PeerIdentity, Role, UnknownRole, Validity};
 use mosec_types::units::parse_choice;
 use mosec_types::{NodeId, Scope};
 use serde_json::json;
 
 use crate::connect::pki;
-use crate::failure::{Failure, Result};
-use crate::options::Output;
 use crate::report::identities;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub struct Args {
     #[command(subcommand)]
     action: Action,
 }

@@ -4,6 +4,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use mosec_cli::failure::{Failure, Result};
+use mosec_cli::options::{Output, parse_timeout};
+use mosec_cli::terminal::sanitize;
 use mosec_tls::{CONSOLE_ACCOUNT, ClusterCa};
 use mosec_types::text::list_some;
 use serde_json::json;
@@ -12,9 +15,6 @@ use tokio::time::{Instant, sleep};
 use crate::connect::steps::repeat_until_done;
 use crate::connect::{Cluster, Connection, connect_for_write};
 use crate::console::identity as console;
-use crate::failure::{Failure, Result};
-use crate::options::{Output, parse_timeout};
-use crate::terminal::sanitize;
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\

@@ -4,6 +4,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use mosec_api::{ClientConfig, ControlClient, JoinTarget, parse_address, port_of};
+use mosec_cli::failure::{Failure, Result};
+use mosec_cli::options::Output;
+use mosec_cli::terminal;
 use mosec_files::text;
 use mosec_tls::keyring::Keyring;
 use mosec_tls::{ClusterCa, Role};
@@ -14,9 +17,7 @@ use super::systemd::{self, Host};
 use super::{MemberAddress, MemberOptions, format_settings, path_to_string, write};
 use crate::connect::ControlPlaneAddresses;
 use crate::connect::login::{join_failure, join_with_progress};
-use crate::failure::{Failure, Result};
-use crate::options::Output;
-use crate::{old_names, terminal};
+use crate::old_names;
 
 /// File name of a member's settings.
 const SETTINGS_FILE: &str = "control-plane.env";

@@ -11,21 +11,22 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use mosec_api::endpoint::parse_initial_member;
 use mosec_api::proto;
+use mosec_cli::failure::{Failure, Result};
+use mosec_cli::options::{Output, parse_timeout};
+use mosec_cli::terminal;
 use mosec_files::durable;
 use mosec_types::HistoryId;
 use serde_json::json;
 
 use crate::connect::steps::repeat_until_done;
 use crate::connect::{Connection, connect, connect_for_write};
-use crate::failure::{Failure, Result};
-use crate::options::watch::{self, Watch};
-use crate::options::{Output, parse_timeout};
 use crate::report::former_history::{self, FormerHistoryReport};
 use crate::report::members::{self, MembersReport};
-use crate::terminal;
+use crate::watch;
+use crate::watch::Watch;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub struct Args {
     #[command(subcommand)]
     command: Command,
 }

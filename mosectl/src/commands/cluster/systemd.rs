@@ -3,10 +3,10 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
+use mosec_cli::failure::{Failure, Result};
 use mosec_tls::{ClusterCa, Role};
 
 use super::{format_settings, write};
-use crate::failure::{Failure, Result};
 
 const AGENT_PORT: u16 = 7443;
 const GATEWAY_PORT: u16 = 8000;

@@ -2,22 +2,22 @@
 
 mod gateway_errors;
 
+use mosec_cli::failure::{Failure, Result};
+use mosec_cli::format::new_table;
+use mosec_cli::options::Output;
+use mosec_manifest::nearest::nearest_word;
 use mosec_types::ErrorCode;
 use mosec_types::error::ClientRetry;
 use serde::Serialize;
 
 use self::gateway_errors::GATEWAY_ERRORS;
-use crate::failure::{Failure, Result};
-use crate::nearest::nearest_word;
-use crate::options::Output;
-use crate::report::format::new_table;
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   mosectl explain no_replica               by name, as in metrics and logs
   mosectl explain 503                      by HTTP status")]
-pub(crate) struct Args {
+pub struct Args {
     /// Name of the error as in metrics and logs, such as no_replica, or an HTTP status, such as 503. Case and
     /// separators do not matter [default: all errors].
     code: Option<String>,

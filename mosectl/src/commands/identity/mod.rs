@@ -4,14 +4,14 @@ pub(crate) mod revoke;
 pub(crate) mod whoami;
 
 use clap::Subcommand;
+use mosec_cli::failure::Result;
+use mosec_cli::options::Output;
 
 use crate::connect::{Connection, connect};
-use crate::failure::Result;
-use crate::options::Output;
 use crate::report::identities;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub struct Args {
     #[command(subcommand)]
     action: Action,
 }

@@ -4,6 +4,11 @@ use std::collections::BTreeSet;
 
 use anyhow::anyhow;
 use mosec_api::proto;
+use mosec_cli::failure::{Failure, Result};
+use mosec_cli::options::Output;
+use mosec_cli::terminal;
+use mosec_cli::terminal::sanitize;
+use mosec_manifest::nearest::nearest_word;
 use mosec_tls::PeerIdentity;
 use mosec_types::NodeId;
 use mosec_types::feature::Feature;
@@ -11,17 +16,13 @@ use mosec_types::text::list_some;
 use serde_json::json;
 
 use crate::connect::{Connection, connect_for_write};
-use crate::failure::{Failure, Result};
-use crate::nearest::nearest_word;
-use crate::options::Output;
-use crate::terminal::{self, sanitize};
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   mosectl revoke ann
   mosectl revoke agent/gpu-3")]
-pub(crate) struct Args {
+pub struct Args {
     /// A name from `mosectl identity list`, such as user/ann, agent/gpu-3 or gateway/edge-1. If only one of them has the
     /// name after the slash, that is enough.
     #[arg(value_name = "NAME", value_parser = parse_name)]

@@ -1,13 +1,15 @@
 //! `mosectl whoami`: shows the identity that commands use, and checks that the cluster accepts it.
 
+use mosec_cli::failure::Result;
+use mosec_cli::options::Output;
+use mosec_cli::terminal;
+use mosec_cli::terminal::sanitize;
+
 use crate::connect::{Connection, connect};
-use crate::failure::Result;
 use crate::fetch::whoami::{Report, fetch_identity};
-use crate::options::Output;
-use crate::terminal::{self, sanitize};
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub struct Args {
     #[arg(short, long, value_enum, default_value_t)]
     output: Output,
     #[command(flatten)]

@@ -4,15 +4,15 @@ mod place;
 
 use std::num::NonZeroUsize;
 
+use mosec_cli::failure::Result;
+use mosec_cli::options::Output;
 use mosec_jobs::operate::Action;
 
 use self::place::Place;
-use crate::failure::Result;
 use crate::fetch::jobs::{Conditions, DEFAULT_ERROR_LIMIT, parse_id};
-use crate::options::Output;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub struct Args {
     #[command(subcommand)]
     command: Command,
 }

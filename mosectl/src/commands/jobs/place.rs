@@ -6,13 +6,13 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow};
+use mosec_cli::failure::{Exit, Failure, Result};
+use mosec_cli::terminal;
 use mosec_jobs::{Location, Store};
 use ring::digest::{SHA256, digest};
 
 use crate::connect::{Cluster, Connection, connect_for_write};
-use crate::failure::{Exit, Failure, Result};
 use crate::fetch::jobs::Source;
-use crate::terminal;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Place {

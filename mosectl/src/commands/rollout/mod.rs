@@ -4,6 +4,8 @@ mod set_weight;
 
 use std::time::Duration;
 
+use mosec_cli::failure::{Failure, Result, new_call_failure, pipeline_call_failure};
+use mosec_cli::options::{Output, parse_timeout};
 use mosec_types::{PipelineName, Revision};
 use serde_json::json;
 
@@ -14,14 +16,13 @@ use crate::connect::{
 use crate::deploy::follow::{self, Ending};
 use crate::deploy::lost_jobs::{self, Next};
 use crate::deploy::{gateways, print_warnings};
-use crate::failure::{Failure, Result, new_call_failure, pipeline_call_failure};
-use crate::options::watch::{self, Watch};
-use crate::options::{Output, parse_timeout};
 use crate::report::rollout;
 use crate::report::status::{Report, RevisionReport, health};
+use crate::watch;
+use crate::watch::Watch;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub struct Args {
     #[command(subcommand)]
     command: Command,
 }

@@ -1,13 +1,13 @@
 //! `mosectl rollout set-weight`: changes the canary's share of the requests.
 
+use mosec_cli::failure::{Result, pipeline_call_failure};
+use mosec_cli::options::Output;
 use mosec_types::{PipelineName, units};
 use serde_json::json;
 
 use super::{RevisionOption, status_hint};
 use crate::connect::{Connection, connect_for_write};
 use crate::deploy::gateways;
-use crate::failure::{Result, pipeline_call_failure};
-use crate::options::Output;
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\

@@ -12,22 +12,22 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use clap::Subcommand;
 use mosec_api::proto;
+use mosec_cli::failure::{Failure, Result, VERSION_MISMATCH, new_call_failure};
+use mosec_cli::options::{Output, parse_timeout};
+use mosec_cli::terminal;
 use mosec_tls::keyring::Keyring;
 use mosec_types::{PipelineName, Scope, SecretName};
 use serde_json::json;
 
 use super::rollout::restart_and_wait;
 use crate::connect::{Cluster, Connection, connect, connect_for_write};
-use crate::failure::{Failure, Result, VERSION_MISMATCH, new_call_failure};
-use crate::options::{Output, parse_timeout};
 use crate::report::secrets;
-use crate::terminal;
 
 const VALUE_HINT: &str = "a value is never an argument, because other users can read arguments: pass it on standard input, \
                           with --from-file FILE, or with --from-env VARIABLE";
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub struct Args {
     #[command(subcommand)]
     action: Action,
 }

@@ -6,10 +6,9 @@
 use std::io::{self, Read};
 
 use anyhow::Context as _;
+use mosec_cli::failure::{Failure, Result};
+use mosec_cli::terminal::print_to_stderr;
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
-
-use crate::failure::{Failure, Result};
-use crate::terminal::print_to_stderr;
 
 const CTRL_C: u8 = 3;
 const CTRL_D: u8 = 4;

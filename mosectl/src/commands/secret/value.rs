@@ -8,15 +8,15 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use mosec_api::MAX_SECRET_BYTES;
+use mosec_cli::failure::{Failure, Result};
+use mosec_cli::options::stdio::is_stdio;
+use mosec_cli::terminal::print_to_stderr;
 use mosec_files::text;
 use mosec_types::SecretName;
 use mosec_types::secret::SecretValue;
 use mosec_types::text::invisible;
 
 use super::prompt;
-use crate::failure::{Failure, Result};
-use crate::options::stdio::is_stdio;
-use crate::terminal::print_to_stderr;
 
 /// More than the longest value takes in UTF-32 with CRLF.
 const MAX_INPUT_BYTES: usize = 9 * MAX_SECRET_BYTES;

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use mosec_api::ControlClient;
+use mosec_cli::failure::{Result, new_call_failure};
 use mosec_types::{PipelineName, Revision};
 use serde::Deserialize;
 
 use super::input::{parse_body, parse_name};
 use super::unknown_path;
-use crate::failure::{Result, new_call_failure};
 
 /// The revision that the user has seen. It is required, because a page may be older than the current rollout.
 #[derive(Deserialize)]

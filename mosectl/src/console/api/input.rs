@@ -6,10 +6,9 @@ use std::str::FromStr;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
+use mosec_cli::failure::{Failure, Result};
 use percent_encoding::percent_decode_str;
 use serde::de::DeserializeOwned;
-
-use crate::failure::{Failure, Result};
 
 /// The largest body has a number for each stage.
 const MAX_BODY_BYTES: usize = 64 << 10;

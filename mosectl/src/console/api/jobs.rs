@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mosec_cli::failure::Result;
 use mosec_jobs::operate::Action;
 use serde_json::json;
 
@@ -9,7 +10,6 @@ use super::input::Query;
 use super::reply::{self, Reply};
 use super::unknown_path;
 use crate::console::Console;
-use crate::failure::Result;
 use crate::fetch::jobs::{
     Conditions, DEFAULT_ERROR_LIMIT, Source, parse_id, parse_kind, parse_route, parse_state,
 };

@@ -8,6 +8,8 @@ use futures_util::stream;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Frame;
 use mosec_api::proto;
+use mosec_cli::failure::{Failure, Result};
+use mosec_cli::options::parse_timeout;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -16,10 +18,8 @@ use tokio_util::task::AbortOnDropHandle;
 use super::input::Query;
 use super::reply::{self, Reply};
 use crate::console::Console;
-use crate::failure::{Failure, Result};
 use crate::fetch::logs::filter::{Filter, parse_request_id, parse_tail};
 use crate::fetch::logs::{LogSink, read_logs};
-use crate::options::parse_timeout;
 use crate::report::logs::{Entry, node_problem};
 
 /// Lines that wait for a slow browser. Agents keep further ones, and count those that are lost.

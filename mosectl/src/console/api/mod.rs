@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use hyper::body::Incoming;
 use hyper::{Method, Request, StatusCode};
+use mosec_cli::failure::{Failure, hint_if_no_pipeline};
 use mosec_tls::Role;
 use mosec_types::PipelineName;
 use serde::Serialize;
@@ -22,7 +23,6 @@ use self::reply::{ApiError, Reply};
 use super::Console;
 use super::sampler::{Outage, Snapshot};
 use crate::connect::{Cluster, fetch_report};
-use crate::failure::{Failure, hint_if_no_pipeline};
 use crate::fetch::describe::{fetch_node, fetch_pipeline};
 use crate::fetch::whoami::fetch_identity;
 use crate::report::audit::AuditReport;

@@ -1,15 +1,15 @@
 //! Summarizes the status with one short row for each pipeline, so that browsers can poll a large cluster.
 
+use mosec_cli::format::summarize_error_in;
+use mosec_client_tools::advice::Advice;
 use mosec_types::topology::Activity;
 use mosec_types::units::to_millis;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::advice::Advice;
 use crate::console::sampler::Snapshot;
 use crate::console::sampler::figures::{client_error_rate, error_rate, p99_ms, rate};
 use crate::report::describe::PipelineDescription;
-use crate::report::format::summarize_error_in;
 use crate::report::status::{GatewayReport, MemberReport, NodeReport, Report, RevisionReport, health};
 
 #[derive(Serialize)]

@@ -7,11 +7,10 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full};
 use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
+use mosec_cli::failure::{Exit, Failure};
 use serde::Serialize;
 use serde_json::json;
 use tonic::Code;
-
-use crate::failure::{Exit, Failure};
 
 type Body = UnsyncBoxBody<Bytes, Infallible>;
 pub(crate) type Response = hyper::Response<Body>;

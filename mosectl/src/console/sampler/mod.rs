@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
+use mosec_cli::failure::Failure;
 use tokio::sync::{Notify, watch};
 use tonic::Code;
 
 use self::history::{Columns, History};
 use self::pace::Pace;
 use crate::connect::{Cluster, fetch_report};
-use crate::failure::Failure;
 use crate::report::status::Report;
 
 #[derive(Default)]
@@ -128,10 +128,10 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use mosec_cli::failure::Exit;
     use serde_json::json;
 
     use super::*;
-    use crate::failure::Exit;
     use crate::report::status::tests::response;
 
     #[test]

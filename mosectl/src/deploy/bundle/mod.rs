@@ -8,15 +8,15 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow};
 use bytes::Bytes;
 use mosec_bundle::{PackError, Packed, Reason, Selection};
+use mosec_cli::failure::{Failure, Result};
+use mosec_cli::options::Output;
+use mosec_cli::terminal::{print_to_stderr, sanitize};
+use mosec_manifest::Manifest;
 use mosec_types::PipelineSpec;
 use serde_json::json;
 
 use super::weights::Found;
 use crate::connect::Cluster;
-use crate::failure::{Failure, Result};
-use crate::manifest::Manifest;
-use crate::options::Output;
-use crate::terminal::{print_to_stderr, sanitize};
 
 const MODEL_HINT: &str = "upload weights with `model_files: {path: ...}`";
 

@@ -1,8 +1,7 @@
 //! Formats notes about files that a bundle lacks or contains unexpectedly. Pure.
 
 use mosec_bundle::{IGNORE_FILE, LeftOut, Reason, Selection, is_env_file};
-
-use crate::terminal::sanitize;
+use mosec_cli::terminal::sanitize;
 
 /// Maximum number of paths in the note, and of warnings.
 const MAX_LISTED: usize = 8;

@@ -8,6 +8,9 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use mosec_bundle::weights::{FileList, LocalFiles, Total};
 use mosec_bundle::{format_size, id_of};
+use mosec_cli::failure::Result;
+use mosec_cli::format::count;
+use mosec_cli::terminal::{Progress, sanitize};
 use mosec_types::PipelineSpec;
 use mosec_types::feature::Feature;
 use mosec_types::spec::{ModelFiles, ModelKind};
@@ -16,9 +19,6 @@ pub(crate) use self::upload::upload;
 use super::features;
 use super::requirements::below;
 use crate::connect::Cluster;
-use crate::failure::Result;
-use crate::report::format::count;
-use crate::terminal::{Progress, sanitize};
 
 /// The files of all paths of a pipeline, before they are read.
 #[derive(Default)]

@@ -7,12 +7,12 @@ use anyhow::{Context as _, anyhow};
 use mosec_api::ControlClient;
 use mosec_bundle::weights::{ListedFile, PART_BYTES, Part, WeightsError};
 use mosec_bundle::{format_size, id_of};
+use mosec_cli::failure::{Failure, Result};
+use mosec_cli::terminal::Progress;
 use mosec_types::BundleId;
 use tokio::task::JoinSet;
 
 use super::{Weights, show};
-use crate::failure::{Failure, Result};
-use crate::terminal::Progress;
 
 /// Parts in flight. One is on its way while members store and pass on the others.
 const MAX_TRANSFERS: usize = 3;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use mosec_api::proto;
+use mosec_cli::options::parse_timeout;
 use mosec_types::units::{parse_choice, parse_number, to_millis};
 use mosec_types::{NodeId, PipelineName, RequestId};
 
-use crate::options::parse_timeout;
 use crate::report::logs::LogPositions;
 
 /// Number of lines shown for each worker without `--tail`. Enough for a traceback and the lines before it.

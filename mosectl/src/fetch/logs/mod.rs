@@ -7,12 +7,12 @@ use std::time::Duration;
 use anyhow::anyhow;
 use mosec_api::proto::logs_reply::Part;
 use mosec_api::{ControlError, proto};
+use mosec_cli::failure::{Exit, Failure, Result, call_failure};
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status, Streaming};
 
 use self::filter::Filter;
 use crate::connect::{Cluster, OUTAGE_TIMEOUT};
-use crate::failure::{Exit, Failure, Result, call_failure};
 use crate::report::logs::{Entry, LogPositions, sort_by_time};
 
 /// Maximum size of the text that is buffered to sort it by time. Further lines are passed on as they arrive.

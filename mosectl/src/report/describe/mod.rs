@@ -31,10 +31,10 @@ fn latest_events(audit: Vec<proto::AuditRecord>, name: &str) -> Vec<AuditReport>
 mod tests {
     use std::collections::BTreeMap;
 
+    use mosec_cli::format::format_size;
     use mosec_types::{NodeId, PipelineName};
 
     use super::*;
-    use crate::report::format::format_size;
     use crate::report::status::tests::response;
 
     fn record(index: u64, by: &str, action: &str) -> proto::AuditRecord {

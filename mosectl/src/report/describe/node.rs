@@ -3,15 +3,15 @@
 use std::fmt::Write as _;
 
 use mosec_api::{ConvertError, proto};
+use mosec_cli::format::{dash, format_size, new_table, summarize_error};
+use mosec_cli::terminal::sanitize;
 use mosec_types::NodeId;
 use serde::Serialize;
 
 use super::latest_events;
 use crate::report::Watchable;
 use crate::report::audit::{self, AuditReport};
-use crate::report::format::{dash, format_size, new_table, summarize_error};
 use crate::report::status::{NodeReport, ReplicaReport, Report, node_list};
-use crate::terminal::sanitize;
 
 /// Output of `mosectl describe node`. Scripts parse this as JSON, so do not remove or rename fields.
 #[derive(Debug, Clone, Serialize)]

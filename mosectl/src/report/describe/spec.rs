@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use mosec_cli::format::{dash, format_size, new_table};
+use mosec_cli::terminal::sanitize;
+use mosec_manifest::stage::setting::Shown;
+use mosec_manifest::stage::{setting, table};
 use mosec_types::spec::{Batching, DEFAULT_JOB_KEEP, Delivery, JobSpec, Spread};
 use mosec_types::{PipelineSpec, StageSpec};
 use serde_json::Value;
 
-use crate::manifest::stage::setting::{self, Shown};
-use crate::manifest::stage::table;
-use crate::report::format::{dash, format_size, new_table};
 use crate::report::status::StageReport;
-use crate::terminal::sanitize;
 
 /// Returns false for the environment variables that `mosectl deploy` adds for its own purposes.
 fn is_user_variable(name: &str) -> bool {
@@ -306,8 +306,9 @@ fn format_jobs(jobs: JobSpec) -> String {
 mod tests {
     use std::path::Path;
 
+    use mosec_manifest::Manifest;
+
     use super::*;
-    use crate::manifest::Manifest;
 
     #[test]
     fn an_engine_is_shown_with_its_command() {

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use mosec_api::proto;
+use mosec_cli::format::{dash, new_table};
+use mosec_cli::terminal::sanitize;
+use mosec_client_tools::advice::Jobs;
 use mosec_types::PipelineSpec;
 use serde::Serialize;
 
 use super::RevisionReport;
-use crate::advice::Jobs;
-use crate::report::format::{dash, new_table};
-use crate::terminal::sanitize;
 
 /// The unfinished jobs of a route, including the lines of bulk work.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

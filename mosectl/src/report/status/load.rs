@@ -1,12 +1,12 @@
 //! The load of the last seconds in the status. Scripts parse this as JSON, so do not remove or rename fields.
 
 use mosec_api::proto;
+use mosec_client_tools::advice::{Place, Stage, StageLoad, Withheld, advise, explain_idle};
 use mosec_types::recent::{ResponseRates, StageWork};
 use mosec_types::{PipelineSpec, StageSpec};
 use serde::Serialize;
 
 use super::{ReplicaReport, RevisionReport, StageReport};
-use crate::advice::{Place, Stage, StageLoad, Withheld, advise, explain_idle};
 
 /// A revision whose stages are less busy than this could serve noticeably more. It is the aim of autoscaling.
 const IDLE_BELOW: f64 = 0.7;

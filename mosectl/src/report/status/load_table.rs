@@ -3,12 +3,12 @@
 use std::fmt::Write as _;
 
 use comfy_table::Table;
+use mosec_cli::format::{dash, indent, new_table};
+use mosec_cli::terminal::sanitize;
 use mosec_types::recent::PERIOD;
 
 use super::RevisionReport;
 use super::load::RevisionLoad;
-use crate::report::format::{dash, indent, new_table};
-use crate::terminal::sanitize;
 
 pub(crate) fn append_load(text: &mut String, revisions: &[RevisionReport]) {
     let active = Vec::from_iter(revisions.iter().filter(|it| is_active(it)));

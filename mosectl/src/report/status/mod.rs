@@ -16,6 +16,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mosec_api::{ConvertError, proto};
+use mosec_cli::format::{dash, format_size, summarize_error};
+use mosec_cli::terminal::sanitize;
+use mosec_client_tools::advice::{Advice, StageLoad};
 use mosec_types::resources::{UnusableGpu, WHOLE_CPU};
 use mosec_types::topology::{
     Activity, Deployment, MAX_PAUSE, Node, NodeHealth, Phase, Placement, unreserved_gpu_users,
@@ -28,31 +31,28 @@ use self::load::{GpuUseReport, RevisionLoad};
 use self::start::StartReport;
 use self::templates::TemplateReport;
 use super::Watchable;
-use super::format::{dash, format_size, summarize_error};
 use super::former_history::{self, FormerHistoryReport};
-use crate::advice::{Advice, StageLoad};
-use crate::terminal::sanitize;
 
 /// State of a replica that its node has not reported yet, although the node is up.
 const PLACED: &str = "placed";
 
 /// State of the whole cluster.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub(crate) struct Report {
+pub struct Report {
     pub(crate) cluster: String,
     /// Increases with every change of the desired state.
     pub(crate) version: u64,
     pub(crate) leader: Option<u64>,
     pub(crate) term: u64,
     pub(crate) members: Vec<MemberReport>,
-    pub(crate) nodes: Vec<NodeReport>,
-    pub(crate) gateways: Vec<GatewayReport>,
+    pub nodes: Vec<NodeReport>,
+    pub gateways: Vec<GatewayReport>,
     /// Id of the control plane's log. `None` until the log has started.
     pub(crate) history: Option<String>,
     /// Former histories that some processes still follow.
     pub(crate) former: Vec<FormerHistoryReport>,
     /// All revisions of all pipelines.
-    pub(crate) pipelines: Vec<RevisionReport>,
+    pub pipelines: Vec<RevisionReport>,
 }
 
 /// Member of the control plane.
@@ -71,10 +71,10 @@ pub(crate) struct MemberReport {
 
 /// Gateway that has reported to this leader and has not shut down.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct GatewayReport {
+pub struct GatewayReport {
     pub(crate) name: String,
     /// `up`, or `unreachable` if it has not reported for 3 s.
-    pub(crate) health: &'static str,
+    pub health: &'static str,
     /// Milliseconds since its last report to this leader.
     pub(crate) last_contact_ms: u64,
     /// Version of its build.
@@ -85,16 +85,16 @@ pub(crate) struct GatewayReport {
 
 /// Node with an agent.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub(crate) struct NodeReport {
-    pub(crate) name: String,
+pub struct NodeReport {
+    pub name: String,
     /// `up`, `suspect` or `down`.
-    pub(crate) health: &'static str,
+    pub health: &'static str,
     pub(crate) address: String,
     /// Increases each time its agent starts.
     pub(crate) incarnation: u64,
     pub(crate) labels: BTreeMap<String, String>,
     /// Milliseconds since its last heartbeat to this leader.
-    pub(crate) last_contact_ms: Option<u64>,
+    pub last_contact_ms: Option<u64>,
     /// Whether its replicas are being moved to other nodes.
     pub(crate) draining: bool,
     /// Number of replicas placed on the node.
@@ -165,11 +165,11 @@ pub(crate) struct UnreachableReport {
 
 /// Revision of a pipeline.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub(crate) struct RevisionReport {
-    pub(crate) name: String,
-    pub(crate) revision: u64,
+pub struct RevisionReport {
+    pub name: String,
+    pub revision: u64,
     /// `starting`, `canary`, `rolling`, `serving`, `retiring` or `failed`.
-    pub(crate) phase: &'static str,
+    pub phase: &'static str,
     /// Only for a serving revision with `idle_timeout`, and for a canary that has stopped with it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) activity: Option<Activity>,
@@ -181,8 +181,8 @@ pub(crate) struct RevisionReport {
     /// Percentage of the pipeline's requests.
     pub(crate) weight: u32,
     /// Reason for the failure.
-    pub(crate) reason: Option<String>,
-    pub(crate) routes: Vec<String>,
+    pub reason: Option<String>,
+    pub routes: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) models: Vec<String>,
     pub(crate) stages: Vec<StageReport>,
@@ -496,7 +496,7 @@ impl RevisionReport {
     }
 
     /// Formats the number of ready replicas of each stage, such as `decode 1/1  find 0/2`.
-    pub(crate) fn readiness(&self) -> String {
+    pub fn readiness(&self) -> String {
         let stage = |stage: &StageReport| format!("{} {}/{}", stage.name, stage.ready, stage.replicas);
         self.stages.iter().map(stage).collect::<Vec<_>>().join("  ")
     }

@@ -2,9 +2,10 @@
 
 use std::fmt::Write as _;
 
+use mosec_cli::format::{dash, new_table};
+use mosec_cli::terminal::sanitize;
+
 use super::{NodeReport, UnreachableReport};
-use crate::report::format::{dash, new_table};
-use crate::terminal::sanitize;
 
 /// Formats the nodes as a table.
 pub(crate) fn render(nodes: &[NodeReport]) -> String {

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use comfy_table::Table;
 use mosec_api::proto;
+use mosec_cli::format::{dash, format_time, new_table, summarize_error};
+use mosec_cli::terminal::sanitize;
 use mosec_types::topology::Activity;
 use serde::Serialize;
 
 use super::RevisionReport;
-use crate::report::format::{dash, format_time, new_table, summarize_error};
-use crate::terminal::sanitize;
 
 /// The pipeline of each revision that the user may see.
 pub(crate) type PipelineNames<'a> = BTreeMap<u64, &'a str>;

@@ -2,10 +2,9 @@
 
 use std::fmt;
 
+use mosec_cli::terminal::sanitize_output;
 use mosec_types::StartProgress;
 use serde::Serialize;
-
-use crate::terminal::sanitize_output;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct StartReport {

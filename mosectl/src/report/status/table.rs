@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use comfy_table::Table;
+use mosec_cli::format::{dash, indent, new_table, summarize_error};
+use mosec_cli::terminal::sanitize;
 use mosec_types::StartPhase;
 use mosec_types::text::list_some;
 use mosec_types::topology::Activity;
@@ -12,10 +14,8 @@ use super::jobs::append_jobs;
 use super::load_table::append_load;
 use super::templates::template_table;
 use super::{Report, RevisionReport, scaling};
-use crate::report::format::{dash, indent, new_table, summarize_error};
 use crate::report::former_history;
 use crate::report::status::node_list::{append_node_problems, describe_health};
-use crate::terminal::sanitize;
 
 /// Formats the whole report.
 pub(crate) fn render(report: &Report) -> String {

@@ -1,12 +1,12 @@
 //! The templates of stages with `preload`.
 
 use comfy_table::Table;
+use mosec_cli::format::{dash, format_size, new_table};
+use mosec_cli::terminal::sanitize;
 use mosec_types::topology::{Deployment, NodeHealth};
 use serde::Serialize;
 
 use super::{ReportedNode, RevisionReport};
-use crate::report::format::{dash, format_size, new_table};
-use crate::terminal::sanitize;
 
 /// The process from which a node forks the workers of a stage.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

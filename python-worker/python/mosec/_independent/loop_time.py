@@ -8,7 +8,7 @@ from mosec.log import internal_logger
 
 # Same as the interval of an agent's own reports.
 _REPORT_SECONDS = 1.0
-# `MAX_BLOCKED` of mosectl/src/advice/limit.rs, whose advice refers to the log.
+# `MAX_BLOCKED` of crates/client-tools/src/advice/limit.rs, whose advice refers to the log.
 _MAX_BLOCKED = 0.5
 
 

@@ -1,6 +1,6 @@
 """Passes the settings of a script to the reader of manifests, which checks and converts them (ADR 62).
 
-The types only serve editors. A test compares them with the tables in mosectl/src/manifest.
+The types only serve editors. A test compares them with the tables in crates/manifest/src.
 """
 
 import dataclasses

@@ -18,7 +18,7 @@ from mosec.worker import SSEWorker, sends_parts
 _RESERVED = ("/", "/metrics", "/openapi", "/openapi/metadata.json", "/openapi/swagger", "/openapi/swagger/")
 # Same as `METHODS` in crates/types/src/spec/route.rs.
 _METHODS = ("GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS")
-# Default timeout in ms of the stages that jobs need. Same as in mosectl/src/manifest/timeout.rs.
+# Default timeout in ms of the stages that jobs need. Same as in crates/manifest/src/timeout.rs.
 _JOB_TIMEOUT = 3_600_000
 
 
