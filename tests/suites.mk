@@ -97,7 +97,7 @@ test-portable: wheel-dev programs $(REFERENCE)/.installed target/python-env/.ins
 	$(BIN)/$(PYTEST) tests/portable
 	$(BIN)/$(PYTEST) $(PARALLEL) 6 tests/kit $(if $(FULL),python-worker/tests,$(PORTABLE_PYTHON:%=python-worker/tests/test_%.py))
 	$(BIN)/$(PYTEST) $(if $(FULL),tests/compat,$(PORTABLE_COMPAT:%=tests/compat/test_%.py))
-	$(if $(NEXTEST),$(NEXTEST) --lib --test channel --profile quick -E 'package(mosec-node-agent) | package(mosec-shm-ring)' -- $(LINUX_ONLY))
+	$(if $(NEXTEST),$(NEXTEST) --lib --test channel --profile quick -E 'package(/^mosec-(os|shm-ring|provision|node-agent)$$/)' -- $(LINUX_ONLY))
 	$(or $(NEXTEST),$(CARGO) test --workspace) --test cluster -- $(if $(FULL),,$(PORTABLE_CLUSTER:=::)) --skip ::timing:: $(SKIP_LONG) $(LINUX_ONLY)
 
 test-generation: wheel-dev ## test engines and generators during failures and updates

@@ -12,7 +12,7 @@ mkdir -p "$out/certs"
 [ ! -f "$authorities" ] || cp "$authorities" "$out/certs/"
 case $artifacts in
   source)
-    cargo build --release --locked -p mosectl -p mosec-gateway -p mosec-node-agent -p mosec-control-plane
+    cargo build --release --locked -p mosec-programs -p mosec-gateway -p mosec-node-agent -p mosec-control-plane
     for program in $programs; do cp "target/release/$program" "$out/bin/"; done
     python3 -m venv /venv
     /venv/bin/pip install --quiet --no-cache-dir --no-deps --require-hashes -r requirements/build.txt

@@ -15,7 +15,7 @@ mkdir -p tests/harness tests/cluster tests/architecture
 : >tests/harness/lib.rs
 : >tests/cluster/main.rs
 : >tests/architecture/main.rs
-cargo build --release --locked -p mosectl -p mosec-gateway -p mosec-node-agent -p mosec-control-plane
+cargo build --release --locked -p mosec-programs -p mosec-gateway -p mosec-node-agent -p mosec-control-plane
 # Delete the stubs' build output. Otherwise Cargo considers it newer than the code that is copied over the stubs.
 for manifest in */Cargo.toml crates/*/Cargo.toml; do
   cargo clean --release -p "$(sed -n 's/^name = "\(.*\)"/\1/p' "$manifest" | head -n 1)"

@@ -27,7 +27,7 @@ from release_cluster import ReleaseCluster
 STORED_FIELDS = "crates/scheduler/src/state/stored_fields.txt"
 FRAMES_EXAMPLE = "crates/link/examples/frames.rs"
 # Each string in these directories that looks like a path is tried as a route.
-ROUTE_SOURCES = ["gateway/src", "crates/telemetry/src"]
+ROUTE_SOURCES = ["gateway/src", "crates/telemetry/src", "crates/types/src/spec/mod.rs"]
 
 
 def record_names(commit: str, programs: Path) -> dict[str, Any]:
