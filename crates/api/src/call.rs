@@ -3,7 +3,7 @@
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use super::proto;
+use crate::generated::proto;
 
 /// gRPC client for one member.
 pub type Service = proto::control_plane_client::ControlPlaneClient<Channel>;

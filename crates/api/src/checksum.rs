@@ -6,7 +6,7 @@ use mosec_types::topology::delta::Delta;
 use mosec_types::{NodeId, Revision, Topology};
 use prost::Message as _;
 
-use super::proto;
+use crate::generated::proto;
 
 /// Returns the checksum of a topology.
 pub fn topology_checksum(topology: &Topology) -> u32 {

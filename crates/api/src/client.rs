@@ -16,9 +16,10 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
-use super::call::{Call, Service};
-use super::endpoint::{CONNECT_TIMEOUT, Channels, EndpointError};
-use super::{LEADER_KEY, MAX_MESSAGE_BYTES, REVOKED_KEY, proto};
+use crate::call::{Call, Service};
+use crate::constants::{LEADER_KEY, MAX_MESSAGE_BYTES, REVOKED_KEY};
+use crate::endpoint::{CONNECT_TIMEOUT, Channels, EndpointError};
+use crate::generated::proto;
 
 /// Behind forwarded ports, one of this many attempts tries a reported address, in case the network has changed. The others
 /// last longer than an election.

@@ -14,7 +14,7 @@ use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tower::{Service, ServiceExt as _, service_fn};
 
-use super::ALPN;
+use crate::constants::ALPN;
 
 /// Time limit for the TCP and TLS handshake. It is short, because another member usually responds if this one does not.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -17,10 +17,10 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, Streaming};
 
-use super::client::{ControlClient, ControlError, is_revoked, leader_hint};
-use super::proto;
-use super::proto::heartbeat_reply::Reply;
 use crate::calls::logs::LogRequest;
+use crate::client::{ControlClient, ControlError, is_revoked, leader_hint};
+use crate::generated::proto;
+use crate::generated::proto::heartbeat_reply::Reply;
 
 /// Time limit for a member's response, in heartbeat intervals. After this time, the next member is tried.
 const TIMEOUT_INTERVALS: u32 = 3;
@@ -358,7 +358,9 @@ async fn next_reply(
 fn not_leader(redirect: proto::LeaderRedirect) -> Status {
     let mut status = Status::unavailable("the member is not the leader");
     if let Some(Ok(address)) = redirect.leader.map(|leader| leader.address.parse()) {
-        status.metadata_mut().insert(super::LEADER_KEY, address);
+        status
+            .metadata_mut()
+            .insert(crate::constants::LEADER_KEY, address);
     }
     status
 }

@@ -8,10 +8,10 @@ use mosec_tls::{Authorities, Identity, JoinToken, PendingKey, Role, TlsError};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Request, Status};
 
-use super::client::with_cause;
-use super::endpoint::{EndpointError, joining_channel};
-use super::proto;
-use super::proto::control_plane_client::ControlPlaneClient;
+use crate::client::with_cause;
+use crate::endpoint::{EndpointError, joining_channel};
+use crate::generated::proto;
+use crate::generated::proto::control_plane_client::ControlPlaneClient;
 
 /// Time limit for one attempt at one member. The member may first have to record the use of the token in the Raft log
 /// and to find another member that has the CA key.

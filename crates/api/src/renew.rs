@@ -8,8 +8,8 @@ use mosec_types::text::with_causes;
 use rand::Rng as _;
 use tokio_util::sync::CancellationToken;
 
-use super::client::{ControlClient, ControlError};
-use super::proto;
+use crate::client::{ControlClient, ControlError};
+use crate::generated::proto;
 
 /// Minimum pause after a failed attempt.
 const MIN_PAUSE: Duration = Duration::from_millis(500);

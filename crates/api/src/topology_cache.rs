@@ -16,7 +16,7 @@ use prost::Message as _;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::proto;
+use crate::generated::proto;
 
 const MAGIC: [u8; 8] = *b"msectop1";
 const HEADER_BYTES: usize = MAGIC.len() + 4;

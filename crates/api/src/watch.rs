@@ -14,11 +14,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Code, Status};
 
-use super::client::{ControlClient, is_revoked, leader_hint};
-use super::convert;
-use super::proto;
-use super::proto::topology_update::Change;
-use super::topology_checksum;
+use crate::checksum::topology_checksum;
+use crate::client::{ControlClient, is_revoked, leader_hint};
+use crate::convert;
+use crate::generated::proto;
+use crate::generated::proto::topology_update::Change;
 
 /// Time limit for a member to open the stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);

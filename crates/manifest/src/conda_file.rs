@@ -3,7 +3,7 @@
 use mosec_types::requirements::hide_passwords;
 use mosec_types::spec::conda::{CHANNEL, FILE, SELECTOR, check_line};
 
-use super::yaml::{Key, Node, Position, Value};
+use crate::yaml::{Key, Node, Position, Value};
 
 /// The line of a mistake, and its description.
 type Mistake = (Position, String);
@@ -185,7 +185,10 @@ impl CondaFile {
     }
 
     fn add(&mut self, start: &str, node: &Node, has_workers: bool) -> Result<(), Mistake> {
-        let line = format!("{start}{}", super::with_plain_blanks(&text_of(node)?).trim());
+        let line = format!(
+            "{start}{}",
+            crate::yaml::with_plain_blanks(&text_of(node)?).trim()
+        );
         check_line(&line, has_workers).map_err(|problem| (node.position, problem))?;
         self.lines.push(line);
         Ok(())

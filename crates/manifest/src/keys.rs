@@ -7,8 +7,8 @@ use mosec_types::spec::{
 };
 use serde_json::{Value, json};
 
-use super::schema::{self, Key, map};
-use super::stage;
+use crate::schema::{self, Key, map};
+use crate::stage;
 
 /// Returns the JSON Schema of manifests. `docs/manifest.schema.json` is a copy.
 pub fn json_schema() -> String {

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::yaml::Position;
+use crate::yaml::Position;
 
 /// Maximum number of problems that are shown. More would not fit on a screen.
 pub(super) const MAX_SHOWN: usize = 20;

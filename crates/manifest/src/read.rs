@@ -7,9 +7,9 @@ use std::time::Duration;
 use mosec_types::spec::{Affinity, Batching, Delivery, Protocol, Sessions};
 use mosec_types::{KeyPolicy, PipelineName, units};
 
-use super::problem::Problem;
-use super::yaml::{Key, Node, Position, Scalar, ScalarKind, Value};
 use crate::old_names;
+use crate::problem::Problem;
+use crate::yaml::{Key, Node, Position, Scalar, ScalarKind, Value};
 
 /// Number of problems after which no further ones are recorded. Limits the time for a file that is no manifest at all.
 const MAX_PROBLEMS: usize = 200;

@@ -5,8 +5,8 @@ use std::path::Path;
 use mosec_types::PipelineSpec;
 use serde_json::Value as Json;
 
-use super::Manifest;
-use super::yaml::{Key, Node, Scalar, ScalarKind, Value};
+use crate::manifest::Manifest;
+use crate::yaml::{Key, Node, Scalar, ScalarKind, Value};
 
 /// Converts a manifest in JSON to a specification. Relative paths start at `/`.
 ///

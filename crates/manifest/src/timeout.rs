@@ -6,8 +6,8 @@ use std::time::Duration;
 use mosec_types::spec::DEFAULT_TIMEOUT;
 use mosec_types::{PipelineSpec, RouteSpec, StageIndex, StageSpec};
 
-use super::Manifest;
-use super::yaml::Node;
+use crate::manifest::Manifest;
+use crate::yaml::Node;
 
 /// Default timeout of workers that get jobs. Same as in python-worker/python/mosec/_service/routes.py.
 const JOB_TIMEOUT: Duration = Duration::from_secs(3600);

@@ -7,7 +7,7 @@ use mosec_types::spec::JobSpec;
 use mosec_types::{PipelineSpec, RolloutSpec};
 use serde_json::{Value, json};
 
-use super::stage::setting::Shown;
+use crate::stage::setting::Shown;
 
 type FormatTime = fn(Duration) -> Value;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::Errno;
 
-use super::is_portable;
+use crate::portable::is_portable;
 
 /// On macOS, the timeout of `poll` is a number of milliseconds with 31 bits.
 const MAX_WAIT_SECONDS: i64 = 2_000_000;

@@ -3,7 +3,7 @@
 use std::io;
 use std::os::fd::OwnedFd;
 
-use super::is_portable;
+use crate::portable::is_portable;
 
 /// Creates a file of `bytes` zeros, which need no space yet.
 pub fn create_file(bytes: usize) -> io::Result<OwnedFd> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::TcpListener;
 
-use crate::is_portable;
+use crate::portable::is_portable;
 
 /// Maximum number of connections that wait in the kernel until they are accepted.
 const BACKLOG: i32 = 1024;

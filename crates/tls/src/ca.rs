@@ -12,9 +12,14 @@ use rcgen::{
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer};
 
-use super::certificate::hash_key;
-use super::files::{CA_FILE, CA_KEY_FILE};
-use super::{Claims, Fingerprint, Identity, PeerIdentity, Role, TlsError, Validity, files};
+use crate::certificate::peer::{PeerIdentity, Role};
+use crate::certificate::validity::Validity;
+use crate::certificate::{Claims, hash_key};
+use crate::error::TlsError;
+use crate::files;
+use crate::files::{CA_FILE, CA_KEY_FILE};
+use crate::fingerprint::Fingerprint;
+use crate::identity::Identity;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Validity of the CA certificate. Long enough that a cluster usually never has to replace it.

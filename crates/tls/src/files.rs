@@ -7,7 +7,7 @@ use hex::FromHex as _;
 use mosec_files::{durable, text};
 use rand::Rng as _;
 
-use super::TlsError;
+use crate::error::TlsError;
 
 /// The CA certificate, in the directory of an authority or of an identity.
 pub(super) const CA_FILE: &str = "ca.pem";

@@ -7,8 +7,8 @@ use hex::FromHex as _;
 use ring::digest;
 use rustls_pki_types::CertificateDer;
 
-use super::TlsError;
-use super::pem::parse_certificates;
+use crate::error::TlsError;
+use crate::pem::parse_certificates;
 
 /// SHA-256 hash of a CA certificate.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -15,6 +15,7 @@ mod api_key;
 mod ca;
 mod certificate;
 mod crypto;
+mod error;
 mod files;
 mod fingerprint;
 mod handshake;
@@ -24,17 +25,12 @@ pub mod keyring;
 mod pem;
 mod token;
 
-use std::io;
-use std::path::PathBuf;
-
-use mosec_types::id::InvalidName;
-
 pub use api_key::{API_KEY_PREFIX, generate_api_key, hash_api_key};
 pub use ca::{ClusterCa, LEAF_LIFETIME, SigningRequest};
-pub use certificate::peer::{PeerIdentity, Role, UnknownRole};
+pub use certificate::peer::{CONSOLE_ACCOUNT, PeerIdentity, Role, UnknownRole};
 pub use certificate::validity::{Renewal, Validity, parse_lifetime, to_unix_ms};
 pub use certificate::{Certificate, Claims, Lineage};
-pub(crate) use crypto::provider;
+pub use error::TlsError;
 pub use files::load_or_create_secret;
 pub use fingerprint::Fingerprint;
 pub use handshake::limited_stream::LimitedStream;
@@ -43,47 +39,7 @@ pub use identity::Identity;
 pub use identity::authorities::Authorities;
 pub use identity::live::{Distrust, IdentityChanges, LiveIdentity};
 pub use identity::pending_key::PendingKey;
-pub use token::{JoinToken, hash_secret};
-
-/// Number of uses of a [`JoinToken`] that is never used up.
-pub const UNLIMITED_USES: u32 = u32::MAX;
-/// The account of the consoles of Compose and Helm. They renew while they run, and get a new identity when they start.
-pub const CONSOLE_ACCOUNT: &str = "user/mosec-console";
-
-/// Error when creating, reading or writing certificates and keys.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum TlsError {
-    #[error("cannot create the certificate")]
-    Issue(#[from] rcgen::Error),
-    #[error("cannot set up TLS")]
-    Setup(#[from] rustls::Error),
-    #[error("invalid {what}: {reason}")]
-    Invalid { what: &'static str, reason: String },
-    #[error(transparent)]
-    Name(#[from] InvalidName),
-    #[error("the certificate does not identify its owner: {0}")]
-    UnknownOwner(String),
-    #[error("cannot access {}", path.display())]
-    File { path: PathBuf, source: io::Error },
-    #[error("{} belongs to another certificate authority: choose a different directory", .0.display())]
-    OtherCa(PathBuf),
-    #[error("the certificate in {} has the role {found}, expected {expected}", path.display())]
-    Role {
-        path: PathBuf,
-        found: &'static str,
-        expected: &'static str,
-    },
-}
-
-impl TlsError {
-    fn invalid(what: &'static str, reason: impl ToString) -> Self {
-        Self::Invalid {
-            what,
-            reason: reason.to_string(),
-        }
-    }
-}
+pub use token::{JoinToken, UNLIMITED_USES, hash_secret};
 
 #[cfg(test)]
 mod tests;

@@ -3,7 +3,7 @@
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::TlsError;
+use crate::error::TlsError;
 
 /// Returns the certificates in `pem`, or an error if it contains none.
 pub(super) fn parse_certificates(

@@ -8,7 +8,12 @@ use hex::FromHex as _;
 use rand::Rng as _;
 use ring::digest;
 
-use super::{Fingerprint, TlsError, files};
+use crate::error::TlsError;
+use crate::files;
+use crate::fingerprint::Fingerprint;
+
+/// Number of uses of a [`JoinToken`] that is never used up.
+pub const UNLIMITED_USES: u32 = u32::MAX;
 
 /// Prefix of all tokens, so that secret scanners can detect them.
 const PREFIX: &str = "mosec1";
@@ -118,7 +123,7 @@ impl FromStr for JoinToken {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ClusterCa;
+    use crate::ca::ClusterCa;
 
     #[test]
     fn tokens_can_be_parsed_and_hide_their_secret_in_logs() {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tonic::Streaming;
 
 use crate::client::{ControlClient, ControlError};
-use crate::proto;
+use crate::generated::proto;
 
 /// Time limit for one attempt to open the stream. The member may first have to wait for other transfers and for the
 /// responses of a majority.

@@ -8,7 +8,7 @@ use mosec_types::BundleId;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::client::{ControlClient, ControlError};
-use crate::proto;
+use crate::generated::proto;
 
 /// Size of the bundle data in one message. Large enough for a good throughput, and far below the maximum size of a
 /// message.

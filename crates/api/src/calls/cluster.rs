@@ -5,7 +5,7 @@ use std::time::Duration;
 use mosec_types::{HistoryId, Incarnation, NodeId};
 
 use crate::client::{ControlClient, ControlError};
-use crate::proto;
+use crate::generated::proto;
 
 /// Time limits for one attempt and for all attempts. In each step, the leader requests the state of all members and
 /// waits twice for a majority.

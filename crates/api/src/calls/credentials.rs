@@ -7,7 +7,7 @@ use mosec_types::units::to_millis;
 use mosec_types::{ApiKey, KeyName, Scope};
 
 use crate::client::{ControlClient, ControlError};
-use crate::proto;
+use crate::generated::proto;
 
 /// Lifetime and expiry time of a token that does not expire.
 pub const NEVER_MS: u64 = u64::MAX;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use mosec_tls::{ClusterCa, Identity};
 
 use crate::client::{ControlClient, ControlError};
-use crate::proto;
+use crate::generated::proto;
 
 /// Time limit for a report. The next one follows soon.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);

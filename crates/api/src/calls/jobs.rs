@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::client::{ControlClient, ControlError};
-use crate::proto;
+use crate::generated::proto;
 
 /// Longer than members wait for the leader, and the leader for a gateway.
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -4,7 +4,7 @@ use futures_util::Stream;
 use tonic::{Request, Status, Streaming};
 
 use crate::client::{ControlClient, ControlError, with_cause};
-use crate::proto;
+use crate::generated::proto;
 
 /// Maximum size of one chunk. Large enough for a good throughput, and far below the maximum size of a message.
 pub const MAX_CHUNK_BYTES: usize = 128 * 1024;

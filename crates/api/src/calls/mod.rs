@@ -1,4 +1,4 @@
-//! The calls of [`ControlClient`](super::ControlClient), named like their handlers in the control plane's `api`.
+//! The calls of [`ControlClient`](crate::client::ControlClient), named like their handlers in the control plane's `api`.
 
 pub(super) mod backup;
 pub(super) mod bundles;

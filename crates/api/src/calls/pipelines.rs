@@ -8,7 +8,7 @@ use mosec_types::units::to_millis;
 use mosec_types::{PipelineName, PipelineSpec, Revision};
 
 use crate::client::{ControlClient, ControlError};
-use crate::proto;
+use crate::generated::proto;
 
 impl ControlClient {
     /// Deploys a new revision of a pipeline. Retries after a lost response do not create another revision.

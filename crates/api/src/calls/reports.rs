@@ -8,7 +8,7 @@ use mosec_types::traffic::Counts;
 use mosec_types::{KeyName, NodeId, Revision, StageKey, Unreachable};
 
 use crate::client::{ControlClient, ControlError};
-use crate::proto;
+use crate::generated::proto;
 
 /// A gateway's report. Gateways send one every second.
 #[derive(Debug, Clone, Copy)]

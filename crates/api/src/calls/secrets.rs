@@ -7,7 +7,7 @@ use mosec_types::secret::SecretValue;
 use mosec_types::{Scope, SecretName, StageKey};
 
 use crate::client::{ControlClient, ControlError};
-use crate::proto;
+use crate::generated::proto;
 
 /// Maximum size of a value. Enough for a key with its certificate chain, and it fits into one log entry.
 pub const MAX_SECRET_BYTES: usize = 24 * 1024;

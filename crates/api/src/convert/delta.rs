@@ -10,7 +10,7 @@ use super::spec::guard;
 use super::topology::{activity_from_proto, activity_to_proto, phase_from_proto, phase_to_proto};
 use super::trust::trust_from_proto;
 use super::{ConvertError, convert_all, parse};
-use crate::proto;
+use crate::generated::proto;
 
 impl From<&Delta> for proto::TopologyDelta {
     fn from(delta: &Delta) -> Self {

@@ -8,7 +8,7 @@ use mosec_types::key_use::{KeyShare, KeyUse, KeyUses, LimitUse, Limits, WHOLE};
 use mosec_types::{ApiKey, KeyName, KeySet};
 
 use super::{ConvertError, convert_all, parse};
-use crate::proto;
+use crate::generated::proto;
 
 impl From<&ApiKey> for proto::ApiKey {
     fn from(key: &ApiKey) -> Self {

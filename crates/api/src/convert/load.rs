@@ -6,7 +6,7 @@ use mosec_types::load::{Backlog, JobReport, LoadReport, PipelineUse, PoolLoad, Q
 use mosec_types::units::to_millis;
 use mosec_types::{PipelineName, Revision, StageIndex, StageKey};
 
-use crate::proto;
+use crate::generated::proto;
 
 /// Limit of all times, ten years. Sums and products of longer ones could overflow.
 const MAX_MILLIS: u64 = 10 * 365 * 24 * 3600 * 1000;

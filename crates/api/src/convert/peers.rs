@@ -3,7 +3,7 @@
 use mosec_types::StageKey;
 use mosec_types::peers::{Peers, Pressure, Speed, StrictTally, Tally};
 
-use crate::proto;
+use crate::generated::proto;
 
 impl From<(StageKey, Peers)> for proto::StagePeers {
     fn from((stage, peers): (StageKey, Peers)) -> Self {

@@ -6,7 +6,7 @@ use mosec_types::reach::Transport;
 use mosec_types::{NodeId, Unreachable};
 
 use super::{ConvertError, parse};
-use crate::proto;
+use crate::generated::proto;
 
 impl From<&Unreachable> for proto::UnreachableNode {
     fn from(found: &Unreachable) -> Self {

@@ -3,7 +3,7 @@
 use mosec_types::Revision;
 use mosec_types::recent::{GpuUse, Recent, ResponseRates, RevisionRates, StageWork};
 
-use crate::proto;
+use crate::generated::proto;
 
 impl From<&Recent> for proto::Recent {
     fn from(recent: &Recent) -> Self {

@@ -3,7 +3,7 @@
 use mosec_types::resources::UnusableGpu;
 use mosec_types::{Capacity, Gpu, ResourceRequirements};
 
-use crate::proto;
+use crate::generated::proto;
 
 impl From<&ResourceRequirements> for proto::ResourceRequirements {
     fn from(needs: &ResourceRequirements) -> Self {

@@ -6,7 +6,7 @@ use mosec_types::RolloutSpec;
 use mosec_types::rollout::{CanarySpec, HeaderMatch, Thresholds};
 use mosec_types::units::to_millis;
 
-use crate::proto;
+use crate::generated::proto;
 
 impl From<&RolloutSpec> for proto::RolloutSpec {
     fn from(spec: &RolloutSpec) -> Self {

@@ -13,7 +13,7 @@ use mosec_types::units::to_millis;
 use mosec_types::{KeyPolicy, PipelineSpec, RouteSpec, StageSpec};
 
 use super::{ConvertError, convert_all, parse, to_stage_index};
-use crate::proto;
+use crate::generated::proto;
 
 /// Follows the class of a stage with `args` in messages. A process of an earlier release ignores `args`, but keeps this
 /// text. It then fails to load the class, instead of running it with other arguments.

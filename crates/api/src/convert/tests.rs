@@ -19,7 +19,7 @@ use proptest::option;
 use proptest::prelude::*;
 use prost::Message;
 
-use crate::proto;
+use crate::generated::proto;
 
 fn map() -> impl Strategy<Value = BTreeMap<String, String>> {
     btree_map("[a-z]{0,5}", ".{0,8}", 0..3)

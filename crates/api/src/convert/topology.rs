@@ -11,7 +11,7 @@ use super::key::keys_from_proto;
 use super::spec::guard;
 use super::trust::trust_from_proto;
 use super::{ConvertError, convert_all, parse, to_stage_index};
-use crate::proto;
+use crate::generated::proto;
 
 impl From<&Topology> for proto::Topology {
     fn from(topology: &Topology) -> Self {

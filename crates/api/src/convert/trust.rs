@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mosec_types::{RotationStep, Trust};
 
 use super::ConvertError;
-use crate::proto;
+use crate::generated::proto;
 
 impl From<&Trust> for proto::Trust {
     fn from(trust: &Trust) -> Self {

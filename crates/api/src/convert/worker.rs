@@ -9,7 +9,7 @@ use mosec_types::{
 };
 
 use super::{ConvertError, to_stage_index};
-use crate::proto;
+use crate::generated::proto;
 
 impl From<&WorkerStatus> for proto::WorkerStatus {
     fn from(worker: &WorkerStatus) -> Self {

@@ -5,7 +5,7 @@
 //! batch whose lists are movable.
 
 use super::{Frame, Kind};
-use crate::{Offer, Part};
+use crate::values::{Offer, Part};
 
 const PART: u16 = 1 << 15;
 const RETURNABLE: u16 = 1 << 14;

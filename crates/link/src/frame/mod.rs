@@ -53,7 +53,7 @@ use mosec_types::{
 pub use self::fields::FrameBuffer;
 use self::fields::{Fields, Payloads};
 use self::places::{DEMAND_BYTES, ROOM_BYTES};
-use crate::{AffinityKey, Batch, Demand, Disposition, Item, ItemResponse, Payload, Room, Window};
+use crate::values::{AffinityKey, Batch, Demand, Disposition, Item, ItemResponse, Payload, Room, Window};
 
 /// Bytes of a header.
 pub const HEADER_BYTES: usize = 32;

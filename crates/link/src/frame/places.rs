@@ -12,7 +12,7 @@ use mosec_types::StageIndex;
 
 use super::FrameError;
 use super::fields::{Fields, FrameBuffer};
-use crate::{Demand, Room};
+use crate::values::{Demand, Room};
 
 pub(super) const DEMAND_BYTES: usize = 41;
 pub(super) const ROOM_BYTES: usize = 14;

@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use proptest::sample::{Index, select};
 
 use super::*;
-use crate::{Offer, Part};
+use crate::values::{Offer, Part};
 
 const LIMIT: usize = 1024 * 1024;
 

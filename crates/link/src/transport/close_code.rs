@@ -2,7 +2,7 @@
 
 use quinn::{Connection, ConnectionError, VarInt};
 
-use crate::LinkError;
+use crate::status::LinkError;
 
 /// Reason for closing a connection. The numbers are part of the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

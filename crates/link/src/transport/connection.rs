@@ -29,7 +29,7 @@ use super::reader::{FrameReader, ReadError};
 use super::tcp::{LinkTcp, TcpConnection, TcpReceiver};
 use super::tunnel::{self, TunnelListener};
 use crate::frame::{Frame, FrameBuffer, FrameError, MAX_ITEMS};
-use crate::{LinkError, LinkStats};
+use crate::status::{LinkError, LinkStats};
 
 /// Maximum memory that the buffer for the common stream keeps while it is empty.
 const MAX_KEPT_BYTES: usize = 256 * 1024;

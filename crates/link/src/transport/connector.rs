@@ -24,8 +24,8 @@ use super::tcp::LinkTcp;
 use super::tls_stream::Stream;
 use super::trust::LinkTrust;
 use super::{Connection, FrameSender, SetupError, packets, socket, tcp};
-use crate::LinkError;
 use crate::frame::{Frame, FrameError, Kind, VERSION};
+use crate::status::LinkError;
 
 /// Time without an acknowledgement after which a link over UDP tries TCP. Its `DeliveryCheck` asks for two in each second.
 const STALL_TIME: Duration = Duration::from_millis(1500);

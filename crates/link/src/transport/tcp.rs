@@ -37,8 +37,8 @@ use super::detour::Detours;
 use super::large_frame::{Arenas, Source, TimedFrame, read_frame};
 use super::reader::ReadError;
 use super::tls_stream::{REASON_TIMEOUT, Stream, describe_failure};
-use crate::LinkError;
 use crate::frame::{Frame, FrameBuffer};
+use crate::status::LinkError;
 
 /// Frames with a larger body are huge, and always use the TCP connection.
 const MAX_MEDIUM_BYTES: usize = 256 * 1024;

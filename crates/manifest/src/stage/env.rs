@@ -126,7 +126,7 @@ mod tests {
 
     use mosec_types::StageSpec;
 
-    use crate::Manifest;
+    use crate::manifest::Manifest;
 
     fn stage(keys: &str) -> Result<StageSpec, String> {
         let text = format!("pipeline: p\nroutes: [{{path: /x}}]\nstages:\n  - {{name: a, {keys}}}\n");

@@ -15,9 +15,9 @@ use serde_json::json;
 
 use self::env::PlainEnv;
 use self::setting::Setting;
-use super::read::{Fields, FromNode, Reader, placeholder};
-use super::schema;
-use super::yaml::{Node, Value};
+use crate::read::{Fields, FromNode, Reader, placeholder};
+use crate::schema;
+use crate::yaml::{Node, Value};
 
 /// A stage with the keys that [`Self::into_spec`] still has to apply.
 pub(super) struct StageDraft {

@@ -104,7 +104,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::Manifest;
+    use crate::manifest::Manifest;
 
     fn read(value: &str) -> Result<Vec<ModelFiles>, String> {
         let text = format!("pipeline: p\nstages:\n- name: a\n  worker: m:A\n  model_files: {value}\n");

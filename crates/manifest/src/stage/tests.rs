@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::setting::{Shown, values};
 use super::*;
-use crate::Manifest;
+use crate::manifest::Manifest;
 
 #[test]
 fn each_field_of_a_stage_has_a_setting() {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use mosec_types::rollout::{CanarySpec, HeaderMatch, Thresholds};
 use mosec_types::spec::{Batching, Delivery, EngineRules, EngineSpec, PythonSource, RouteSpec, Spread};
-use mosec_types::{PipelineName, RolloutSpec, StageIndex, StageSpec};
+use mosec_types::{PipelineName, PipelineSpec, RolloutSpec, StageIndex, StageSpec};
 use proptest::prelude::*;
 
 use super::*;

@@ -4,10 +4,10 @@ mod free_values;
 
 use mosec_types::units::parse_number;
 
-use super::problem::{MAX_SHOWN, Problem};
-use super::read::join;
-use super::stage;
-use super::yaml::{Key, Node, Position, Value};
+use crate::problem::{MAX_SHOWN, Problem};
+use crate::read::join;
+use crate::stage;
+use crate::yaml::{Key, Node, Position, Value};
 
 /// Returns the warnings about a manifest, which may be invalid. `syntax`: those of the YAML parser.
 pub(super) fn find(manifest: &Node, syntax: &[(Position, &str)]) -> Vec<Problem> {

@@ -10,9 +10,9 @@ use mosec_types::spec::{EngineSpec, ModelFiles};
 use mosec_types::{PipelineSpec, RouteSpec, StageSpec};
 use serde_json::{Value, json};
 
-use super::schema::Key;
-use super::stage::{setting, table};
-use super::{keys, values};
+use crate::schema::Key;
+use crate::stage::{setting, table};
+use crate::{keys, values};
 
 /// Start of the variables that `mosec.inspect` adds to stages. It adds them again for the manifest.
 const INTERNAL: &str = "MOSEC_INTERNAL_";

@@ -15,9 +15,8 @@ use serde_saphyr::{Location, NonFiniteFloatPolicy, Spanned};
 
 use self::spelling::{Spelling, Spellings, Warning};
 use self::syntax::SyntaxError;
-use crate::old_names;
-
 pub(super) use self::syntax::find_unusual_space;
+use crate::old_names;
 
 /// Maximum number of keys and values. More than the largest specification has.
 const MAX_VALUES: usize = 50_000;
@@ -292,6 +291,11 @@ impl<'de> Visitor<'de> for RawVisitor {
         }
         Ok(Raw::Map(map))
     }
+}
+
+/// Replaces tabs and other blanks by spaces, because specifications contain no control characters.
+pub fn with_plain_blanks(line: &str) -> String {
+    line.replace(|c: char| c.is_whitespace() && !matches!(c, '\n' | '\r'), " ")
 }
 
 #[cfg(test)]

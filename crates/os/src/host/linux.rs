@@ -12,7 +12,7 @@ use rustix::process::{
 };
 
 use super::values::{OwnUsage, Process, TICKS_PER_SECOND, Usage, bytes_after};
-use crate::is_portable;
+use crate::portable::is_portable;
 
 /// Returns the ids of all processes.
 pub fn pids() -> Vec<Pid> {

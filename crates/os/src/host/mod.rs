@@ -23,7 +23,7 @@ pub use self::macos::*;
 pub use self::values::{Access, OwnUsage, Process, TICKS_PER_SECOND, Usage, bytes_after};
 #[cfg(target_os = "linux")]
 pub use self::{confine::*, linux::*, ruleset::*};
-use super::is_portable;
+use crate::portable::is_portable;
 
 /// Returns the name of this host.
 pub fn name() -> Option<String> {

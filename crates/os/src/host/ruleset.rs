@@ -11,7 +11,7 @@ use landlock::{
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 
 use super::values::Access;
-use crate::is_portable;
+use crate::portable::is_portable;
 
 /// The newest version of Landlock whose rights the rules consider. Older kernels enforce those that they know.
 const VERSION: ABI = ABI::V9;

@@ -16,7 +16,7 @@ use rustix::net::{
     SendAncillaryMessage, SendFlags, Shutdown, SocketType, sockopt,
 };
 
-use super::is_portable;
+use crate::portable::is_portable;
 
 /// Maximum length of the path of a Unix socket.
 pub const MAX_SOCKET_PATH_BYTES: usize = if cfg!(target_os = "macos") { 103 } else { 107 };

@@ -9,7 +9,10 @@ use mosec_types::Scope;
 use ring::digest;
 use rustls_pki_types::CertificateDer;
 
-use crate::{Fingerprint, PeerIdentity, TlsError, Validity};
+use crate::certificate::peer::PeerIdentity;
+use crate::certificate::validity::Validity;
+use crate::error::TlsError;
+use crate::fingerprint::Fingerprint;
 
 /// Beginning of the URI with the lineage. Earlier releases ignore this URI.
 const LINEAGE_SCHEME: &str = "mosec-lineage:";

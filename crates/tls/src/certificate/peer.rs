@@ -6,7 +6,10 @@ use std::str::FromStr;
 use mosec_types::{NodeId, Scope};
 use rustls_pki_types::{CertificateDer, ServerName};
 
-use crate::TlsError;
+use crate::error::TlsError;
+
+/// The account of the consoles of Compose and Helm. They renew while they run, and get a new identity when they start.
+pub const CONSOLE_ACCOUNT: &str = "user/mosec-console";
 
 /// Role of a process or user. It determines their permissions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

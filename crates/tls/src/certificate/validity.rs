@@ -6,7 +6,7 @@ use mosec_types::units::parse_duration;
 use rustls_pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use crate::TlsError;
+use crate::error::TlsError;
 
 /// Certificates become valid some time before they are issued, so that hosts whose clocks are behind accept them. That
 /// time is the certificate's lifetime divided by this number.

@@ -8,7 +8,8 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::{Certificate, LiveIdentity};
+use crate::certificate::Certificate;
+use crate::identity::live::LiveIdentity;
 
 /// A stream whose reads fail after a future has completed. HTTP/2 always reads, so this ends all its calls.
 pub struct LimitedStream<S> {

@@ -14,9 +14,11 @@ use rustls::version::TLS13;
 use rustls::{ClientConfig, ServerConfig};
 
 use self::verify::{ClientVerifier, FingerprintVerifier, ServerVerifier};
+use crate::certificate::peer::Role;
 use crate::crypto::provider;
-use crate::identity::live::WithCaCertificate;
-use crate::{Fingerprint, LiveIdentity, Role, TlsError};
+use crate::error::TlsError;
+use crate::fingerprint::Fingerprint;
+use crate::identity::live::{LiveIdentity, WithCaCertificate};
 
 /// Returns a configuration for servers. Clients need a certificate of the same CA with one of the roles in `allowed`.
 pub fn server_config(

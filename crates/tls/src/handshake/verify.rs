@@ -12,7 +12,10 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use crate::{Certificate, Fingerprint, LiveIdentity, Role};
+use crate::certificate::Certificate;
+use crate::certificate::peer::Role;
+use crate::fingerprint::Fingerprint;
+use crate::identity::live::LiveIdentity;
 
 /// Implements the methods of a verifier that concern the signatures of the handshake.
 macro_rules! verify_signatures {

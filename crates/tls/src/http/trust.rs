@@ -12,7 +12,7 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootC
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use crate::provider;
+use crate::crypto::provider;
 
 /// Certificates that a [`Client`](super::Client) accepts.
 #[derive(Debug, Clone, PartialEq, Eq)]

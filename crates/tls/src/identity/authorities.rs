@@ -7,8 +7,12 @@ use rustls::RootCertStore;
 use rustls_pki_types::{CertificateDer, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
 
+use crate::certificate::Certificate;
+use crate::certificate::validity::Validity;
+use crate::crypto;
+use crate::error::TlsError;
+use crate::fingerprint::Fingerprint;
 use crate::pem::parse_certificates;
-use crate::{Certificate, Fingerprint, TlsError, Validity, crypto};
 
 /// First line of a `ca.pem` with an old and a new authority. Parsers of PEM ignore it.
 const ROTATION_REMARK: &str = "# The second certificate authority replaces the first one.\n";

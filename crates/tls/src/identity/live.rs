@@ -12,7 +12,12 @@ use rustls::sign::CertifiedKey;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
 
-use crate::{Authorities, Certificate, Fingerprint, Identity, PeerIdentity, Role, TlsError};
+use crate::certificate::Certificate;
+use crate::certificate::peer::{PeerIdentity, Role};
+use crate::error::TlsError;
+use crate::fingerprint::Fingerprint;
+use crate::identity::Identity;
+use crate::identity::authorities::Authorities;
 
 /// The reason why a certificate that was valid is no longer accepted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

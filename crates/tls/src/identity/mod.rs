@@ -10,10 +10,14 @@ use std::sync::Arc;
 
 use rustls::sign::CertifiedKey;
 
+use crate::certificate::Certificate;
+use crate::certificate::peer::{PeerIdentity, Role};
 use crate::certificate::validity::Validity;
+use crate::error::TlsError;
 use crate::files::{CA_FILE, CA_KEY_FILE};
+use crate::identity::authorities::Authorities;
 use crate::pem::{parse_certificates, parse_private_key};
-use crate::{Authorities, Certificate, PeerIdentity, Role, TlsError, crypto, files};
+use crate::{crypto, files};
 
 const CERT_FILE: &str = "cert.pem";
 pub(crate) const KEY_FILE: &str = "key.pem";

@@ -4,8 +4,9 @@ use std::path::Path;
 
 use rcgen::{CertificateParams, KeyPair};
 
-use crate::identity::{KEY_FILE, NEXT_KEY_FILE};
-use crate::{Identity, TlsError, files};
+use crate::error::TlsError;
+use crate::files;
+use crate::identity::{Identity, KEY_FILE, NEXT_KEY_FILE};
 
 /// A private key that has no certificate yet. It is never sent to other processes.
 pub struct PendingKey(KeyPair);

@@ -5,7 +5,7 @@ mod gateway_errors;
 use mosec_cli::failure::{Failure, Result};
 use mosec_cli::format::new_table;
 use mosec_cli::options::Output;
-use mosec_manifest::nearest::nearest_word;
+use mosec_manifest::nearest_word;
 use mosec_types::ErrorCode;
 use mosec_types::error::ClientRetry;
 use serde::Serialize;

@@ -8,7 +8,7 @@ use mosec_cli::failure::{Failure, Result};
 use mosec_cli::options::Output;
 use mosec_cli::terminal;
 use mosec_cli::terminal::sanitize;
-use mosec_manifest::nearest::nearest_word;
+use mosec_manifest::nearest_word;
 use mosec_tls::PeerIdentity;
 use mosec_types::NodeId;
 use mosec_types::feature::Feature;

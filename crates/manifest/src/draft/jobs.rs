@@ -3,12 +3,12 @@
 use mosec_types::spec::JobSpec;
 use mosec_types::units::parse_bool;
 
-use super::keys;
-use super::read::{FromNode, Reader};
-use super::yaml::{Node, Value};
+use crate::keys;
+use crate::read::{FromNode, Reader};
+use crate::yaml::{Node, Value};
 
 /// `None` for `jobs: false`.
-pub(super) struct Jobs(pub(super) Option<JobSpec>);
+pub(crate) struct Jobs(pub(crate) Option<JobSpec>);
 
 impl FromNode for Jobs {
     fn read(reader: &mut Reader, path: &str, node: &Node) -> Option<Self> {

@@ -1,12 +1,12 @@
 //! Adds the fix to the problems of values that are usual in other tools.
 
-use super::Problem;
-use super::yaml::{Node, Value};
+use crate::problem::Problem;
+use crate::yaml::{Node, Value};
 
 const PATH_PARAMETERS: &str = "end the path before the parameter. An engine gets all paths below its route, \
     and a worker can get the value in the body";
 
-pub(super) fn add_to(problem: &mut Problem, tree: &Node) {
+pub(crate) fn add_to(problem: &mut Problem, tree: &Node) {
     let Problem { key, message, .. } = problem;
     if !message.starts_with("expected") {
         return;

@@ -1,7 +1,7 @@
 //! Explains unknown keys: words of scripts and other tools, keys at the wrong level, and typing errors.
 
-use super::{keys, stage};
-use crate::nearest::nearest_word;
+use crate::hints::nearest::nearest_word;
+use crate::{keys, stage};
 
 /// Keys, and their names in scripts, Compose, Kubernetes, Ray Serve, LitServe and `huggingface_hub`.
 const SYNONYMS: &[(&str, &[&str])] = &[
@@ -66,7 +66,7 @@ const REPLACEMENTS: &[(&[&str], &str, &str)] = &[
 ];
 
 /// Returns the problem of `key` in a map that has the keys `known`.
-pub(super) fn explain(key: &str, known: &[&str]) -> String {
+pub(crate) fn explain(key: &str, known: &[&str]) -> String {
     let expected = format!("expected one of {}", known.join(", "));
     for (keys, neighbor, advice) in REPLACEMENTS {
         if keys.contains(&key) && known.contains(neighbor) {

@@ -8,9 +8,9 @@ use mosec_types::rollout::{
     HUNDRED_PERCENT, HeaderMatch, Thresholds,
 };
 
-use super::keys;
-use super::read::{FromNode, Reader, Share};
-use super::yaml::{Node, Scalar, Value};
+use crate::keys;
+use crate::read::{FromNode, Reader, Share};
+use crate::yaml::{Node, Scalar, Value};
 
 /// Number of replicas of a stage, with 0 for all of them.
 struct ReplicaCount(u32);

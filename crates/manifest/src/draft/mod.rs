@@ -1,5 +1,8 @@
 //! Reads the keys of a manifest, and converts them to a pipeline specification.
 
+mod jobs;
+mod rollout;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
@@ -10,17 +13,17 @@ use mosec_types::spec::{
 };
 use mosec_types::{KeyPolicy, PipelineName, PipelineSpec, RolloutSpec, StageIndex};
 
-use super::jobs::Jobs;
-use super::read::{FromNode, Names, Reader, Size, join, placeholder};
-use super::stage::StageDraft;
-use super::timeout::{extend_timeouts_for_jobs, extend_timeouts_of_callers};
-use super::yaml::{Node, Value};
-use super::{keys, with_plain_blanks};
-use crate::nearest::nearest_word;
+use crate::draft::jobs::Jobs;
+use crate::hints::nearest::nearest_word;
+use crate::keys;
+use crate::read::{FromNode, Names, Reader, Size, join, placeholder};
+use crate::stage::StageDraft;
+use crate::timeout::{extend_timeouts_for_jobs, extend_timeouts_of_callers};
+use crate::yaml::{Node, Value, with_plain_blanks};
 
 /// Keys of a manifest. A missing required key is reported and left as `None`, so that the other keys are still
 /// checked.
-pub(super) struct Draft {
+pub(crate) struct Draft {
     pipeline: Option<PipelineName>,
     source: Option<String>,
     script: Option<String>,
@@ -188,7 +191,7 @@ fn to_methods(names: &[String]) -> Vec<String> {
 
 impl Draft {
     /// Returns the requirements file, or `None` if the manifest lists the requirements itself.
-    pub(super) fn requirements_file(&self) -> Option<&str> {
+    pub(crate) fn requirements_file(&self) -> Option<&str> {
         match &self.requirements {
             Some(Requirements::File(file)) => Some(file),
             _ => None,
@@ -197,7 +200,7 @@ impl Draft {
 
     /// Converts the draft to a specification. If problems were reported, the specification is only used to find further
     /// problems. Returns `None` if it would be so large that creating it takes long.
-    pub(super) fn into_spec(self, reader: &mut Reader, tree: &Node, base_dir: &Path) -> Option<PipelineSpec> {
+    pub(crate) fn into_spec(self, reader: &mut Reader, tree: &Node, base_dir: &Path) -> Option<PipelineSpec> {
         let stages = self.stages.unwrap_or_default();
         if let Some((key, problem)) = find_excess(&stages, self.routes.as_deref().unwrap_or_default()) {
             reader.record(key.as_str(), tree.closest_node(&key).position, problem);
