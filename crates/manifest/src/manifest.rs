@@ -1,6 +1,7 @@
 //! Parses a manifest, and keeps the positions of its keys for later errors.
 
 use std::path::Path;
+use std::time::Duration;
 
 use mosec_types::spec::InvalidSpec;
 use mosec_types::{PipelineSpec, StageSpec};
@@ -10,7 +11,7 @@ use crate::hints::{advice, unknown_keys};
 use crate::problem::{ManifestError, Problem};
 use crate::read::{FromNode as _, Reader};
 use crate::yaml::{Node, Position, Value};
-use crate::{keys, warnings, yaml};
+use crate::{keys, timeout, warnings, yaml};
 
 /// A valid manifest, converted to a specification.
 #[derive(Debug)]
@@ -23,7 +24,7 @@ pub struct Manifest {
     /// Lines about values that are probably mistakes.
     pub warnings: Vec<String>,
     file: String,
-    pub(crate) tree: Node,
+    tree: Node,
 }
 
 impl Manifest {
@@ -128,6 +129,11 @@ impl Manifest {
             message,
         };
         ManifestError::new(&self.file, problems.into_iter().map(problem).collect())
+    }
+
+    /// Returns the timeout of the pipeline. `spec`: its specification with the properties of the worker classes.
+    pub fn request_timeout(&self, spec: &PipelineSpec) -> Duration {
+        timeout::request_timeout(spec, &self.tree)
     }
 }
 
