@@ -55,9 +55,10 @@ def record_names(commit: str, programs: Path) -> dict[str, Any]:
 def record(commit: str, name: str, release: Release) -> None:
     """Writes the record of a commit into a directory, which may contain an earlier record of it."""
     programs = builder.install(name)
+    frames = release.directory / "frames.txt"
     # A release that is older than the example keeps its recorded frames.
     if builder.find_path(commit, FRAMES_EXAMPLE):
-        (release.directory / "frames.txt").write_text(builder.encode_frames(commit))
+        frames.write_text(builder.encode_frames(commit))
     if stored_fields := builder.find_path(commit, STORED_FIELDS):
         (release.directory / "stored_fields.txt").write_text(git("show", f"{commit}:{stored_fields}") + "\n")
     if git("ls-tree", commit, *job_schema.SOURCES):

@@ -1,4 +1,4 @@
-//! What all commands of `mosectl` share: errors with exit codes, common options, and output for terminals and as JSON.
+//! The common parts of the commands of `mosectl`: errors with exit codes, options, and output for terminals and as JSON.
 
 pub mod failure;
 pub mod format;

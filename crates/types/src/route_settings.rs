@@ -1,4 +1,4 @@
-//! The settings that a gateway tells `mosectl bench` for its advice. The format is private to both.
+//! The settings that a gateway sends to `mosectl bench` for its advice. The format is private to both.
 
 use serde::{Deserialize, Serialize};
 

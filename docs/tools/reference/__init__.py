@@ -1,4 +1,7 @@
-"""Generates the parts of docs/reference between their markers. crates/programs/tests/metrics_page.rs generates the metrics."""
+"""Generates the parts of docs/reference between their markers.
+
+crates/programs/tests/metrics_page.rs generates the metrics.
+"""
 
 import json
 import re

@@ -1,4 +1,7 @@
-"""Carries out a request of crates/provision/src/model_files/downloader.rs. Each line of the output is a `Message` there."""
+"""Carries out a request of crates/provision/src/model_files/downloader.rs.
+
+Each line of the output is a `Message` there.
+"""
 
 import errno
 import json
