@@ -15,7 +15,8 @@ TOKEN = "made-up-token"
 KEY = "first-line-of-a-key\nsecond-line-of-a-key\n"
 ENGINE = """
 import http.server, os, sys
-print("engine:", os.environ["TOKEN"], flush=True)
+# With PYTHONUNBUFFERED, `print` would write the line in parts, and a log line could come between them.
+os.write(1, b"engine: %s\\n" % os.environb[b"TOKEN"])
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         self.send_response(200)
