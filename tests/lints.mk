@@ -11,7 +11,7 @@ check-python: $(VENV)/.test ## run Ruff and mypy
 	$(BIN)/ruff check . && $(BIN)/ruff format --check .
 	$(BIN)/mypy --config-file python-worker/pyproject.toml
 	$(BIN)/mypy --config-file python-worker/pyproject.toml --platform darwin --cache-dir .mypy_cache/darwin
-	$(MYPY)/darwin-tools --platform darwin $(filter node-agent/%,$(TYPED))
+	$(MYPY)/darwin-tools --platform darwin $(filter crates/provision/%,$(TYPED))
 	MYPYPATH=python-worker/python:tests $(MYPY)/tools --follow-imports=silent $(TYPED)
 	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) \
 	  configs/release/*.py configs/helm/mosec/files/*.py examples/automation/service/*.py bench/figures.py bench/offline.py bench/calls/*.py \
