@@ -8,13 +8,13 @@ use std::time::Duration;
 use mosec_types::peers::Tally;
 use tokio::time::Instant;
 
-use super::suspicion::MARGIN;
-
 /// Only results of the same period are compared, because bad inputs come and go. A period is longer than a heartbeat, and
 /// lasts until the replica has failed.
 const MIN_PERIOD: Duration = Duration::from_secs(2);
-/// The score is most sensitive if the reference has this part of the failures that bad inputs would cause there.
-const REFERENCE_PART: f64 = 0.25;
+/// How many times as often as the reference a healthy and a flaky replica fail. The score grows above a ratio of about 2.2,
+/// which is more than the [margin](super::suspicion::MARGIN).
+const HEALTHY_RATIO: f64 = 1.2;
+const FLAKY_RATIO: f64 = 3.6;
 /// The failures of other nodes arrive late, so one period is weak evidence.
 const MAX_GAIN: f64 = 4.0;
 /// Bad inputs cause this score about once in a million failures.
@@ -62,9 +62,13 @@ impl Contrast {
 
 /// Returns the log-likelihood ratio of the failures of one period.
 fn gain(own: Tally, reference: Tally) -> f64 {
-    let own_weight = MARGIN * f64::from(own.total());
-    let expected_share = own_weight / (own_weight + f64::from(reference.total()));
-    let flaky_share = 1.0 - REFERENCE_PART * (1.0 - expected_share);
-    let of_own = f64::from(own.failures) * (flaky_share / expected_share).ln();
-    of_own + f64::from(reference.failures) * REFERENCE_PART.ln()
+    let share_of_failures = |ratio: f64| {
+        let weight = ratio * f64::from(own.total());
+        weight / (weight + f64::from(reference.total()))
+    };
+    let (healthy, flaky) = (share_of_failures(HEALTHY_RATIO), share_of_failures(FLAKY_RATIO));
+    let of_own = f64::from(own.failures) * (flaky / healthy).ln();
+    // This equals `(1.0 - flaky) / (1.0 - healthy)`, but is also defined if the reference has no results.
+    let of_reference = (flaky / healthy * HEALTHY_RATIO / FLAKY_RATIO).ln();
+    of_own + f64::from(reference.failures) * of_reference
 }
