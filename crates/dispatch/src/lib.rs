@@ -32,12 +32,13 @@ pub use outage::Outages;
 pub use policy::targets::TargetId;
 pub use policy::{affinity, batch, concurrency, credit, cutoff, parts, places, queue, retry, sharing};
 pub use registry::Registry;
+pub use request::fact::Fact;
 pub use request::job_turn::JobTurn;
 pub use request::origin::{CallOrigin, Origin};
 pub use request::tunnel_response::TunnelResponse;
 pub use request::{
     Outcome, Request, Responder, ResponseSink, Returned, Stream, Tunnel, TunnelStream, crash_check, job,
-    key_name, pin, timing,
+    pin, timing,
 };
 pub use target::{BatchOwner, DispatchedBatch, Target};
 pub use traces::TracedStages;

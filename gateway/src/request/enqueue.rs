@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hyper::{HeaderMap, Method};
 use mosec_dispatch::{
-    AffinityKey, Outcome, Payload, Request, Responder, ResponseSink, Returned, SessionTarget, Stream,
-    TracedStages, Tunnel, affinity, crash_check, pin,
+    AffinityKey, Fact, Outcome, Payload, Request, Responder, ResponseSink, Returned, SessionTarget, Stream,
+    TracedStages, Tunnel, affinity, pin,
 };
 use mosec_types::{ErrorCode, ReplicaId, RequestId, Revision};
 use tokio::sync::{mpsc, oneshot};
@@ -163,7 +163,7 @@ impl ReceivedRequest {
 
     /// Asks the agent to check the engine if it responds with 500.
     pub(super) fn ask_for_crash_check(&mut self) {
-        self.first_lines = [crash_check::REQUEST_LINE, &self.first_lines].concat().into();
+        self.first_lines = [Fact::CHECK_CRASH_LINE, &self.first_lines].concat().into();
     }
 
     /// Asks the agent which replica responds. If the route has the replica `wanted`, the request waits for it.

@@ -4,22 +4,22 @@ use bytes::Bytes;
 use hyper::header::HeaderName;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method};
-use mosec_dispatch::key_name;
+use mosec_dispatch::Fact;
 use mosec_types::ErrorCode;
 use mosec_types::spec::MAX_HEADER_BYTES;
 
-/// Returns the method and the query of a request as lines for [`collect`]. No header can have their names.
+/// Returns the method and the query of a request as lines for [`collect`].
 ///
 /// The result is empty for `POST` without a query. Workers get `HEAD` as `GET`.
 pub(super) fn method_and_query(head: &Parts) -> Bytes {
-    let mut lines = String::new();
+    let mut lines = Vec::new();
     match head.method {
         Method::POST => {}
-        Method::HEAD => lines.push_str("@method:GET\n"),
-        _ => lines.extend(["@method:", head.method.as_str(), "\n"]),
+        Method::HEAD => Fact::Method.append(Method::GET.as_str(), &mut lines),
+        _ => Fact::Method.append(head.method.as_str(), &mut lines),
     }
     if let Some(query) = head.uri.query() {
-        lines.extend(["@query:", query, "\n"]);
+        Fact::Query.append(query, &mut lines);
     }
     lines.into()
 }
@@ -50,18 +50,14 @@ pub(super) fn collect(
 
 /// Adds the name of the API key to the result of [`collect`], with the same limit.
 pub(super) fn with_key_name(lines: &[u8], name: &str) -> Result<Bytes, ErrorCode> {
-    let lines = [
-        lines,
-        key_name::LINE_NAME.as_bytes(),
-        b":",
-        name.as_bytes(),
-        b"\n",
-    ]
-    .concat();
-    if lines.len() > MAX_HEADER_BYTES {
+    let length = lines.len() + Fact::KeyName.line_length(name);
+    if length > MAX_HEADER_BYTES {
         return Err(ErrorCode::BadRequest);
     }
-    Ok(lines.into())
+    let mut all = Vec::with_capacity(length);
+    all.extend_from_slice(lines);
+    Fact::KeyName.append(name, &mut all);
+    Ok(all.into())
 }
 
 #[cfg(test)]

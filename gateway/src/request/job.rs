@@ -4,8 +4,8 @@ use std::sync::{Arc, OnceLock};
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
-use mosec_dispatch::job::{self, Progress};
-use mosec_dispatch::{Origin, Outcome, Payload, Request, ResponseSink, Tunnel};
+use mosec_dispatch::job::Progress;
+use mosec_dispatch::{Fact, Origin, Outcome, Payload, Request, ResponseSink, Tunnel};
 use mosec_types::spec::MAX_HEADER_BYTES;
 use mosec_types::{ErrorCode, RequestId};
 use parking_lot::Mutex;
@@ -13,9 +13,7 @@ use tokio::time::Instant;
 
 use crate::access_log;
 
-const ID_HEADER: HeaderName = HeaderName::from_static(job::ID_HEADER);
-/// Workers add an exception only on request, because gateways of 0.3.0 would pass it to the client.
-const EXCEPTION_LINE: &str = "@exception:\n";
+const ID_HEADER: HeaderName = HeaderName::from_static(Fact::JOB_HEADER);
 
 /// One attempt of a job. Its runner shares it with the origin of its request.
 pub(crate) struct JobContext {
@@ -74,14 +72,18 @@ impl JobContext {
     /// Gives a request the ID, and receives its progress. Returns an error if its headers become too large.
     #[cold]
     pub(super) fn attach(self: &Arc<Self>, request: &mut Request) -> Result<(), ErrorCode> {
-        let mut line = format!("{}:{}\n", job::LINE_NAME, self.id);
-        if line.len() + EXCEPTION_LINE.len() + request.headers.len() <= MAX_HEADER_BYTES {
-            line += EXCEPTION_LINE;
-        }
-        if line.len() + request.headers.len() > MAX_HEADER_BYTES {
+        let length = Fact::Job.line_length(&self.id) + request.headers.len();
+        if length > MAX_HEADER_BYTES {
             return Err(ErrorCode::BadRequest);
         }
-        request.headers = [line.as_bytes(), &request.headers].concat().into();
+        let length_with_exception = length + Fact::Exception.line_length("");
+        let mut headers = Vec::with_capacity(length_with_exception);
+        Fact::Job.append(&self.id, &mut headers);
+        if length_with_exception <= MAX_HEADER_BYTES {
+            Fact::Exception.append("", &mut headers);
+        }
+        headers.extend_from_slice(&request.headers);
+        request.headers = headers.into();
         request.origin = self.origin;
         request.responder.wrap(|sink| JobSink {
             sink,

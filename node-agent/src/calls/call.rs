@@ -9,7 +9,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::header::HeaderValue;
 use mosec_dispatch::{
-    Outcome, Payload, Registry, Request, Responder, ResponseSink, Stream, Tunnel, crash_check, retry, timing,
+    Fact, Outcome, Payload, Registry, Request, Responder, ResponseSink, Stream, Tunnel, retry, timing,
 };
 use mosec_types::spec::MAX_LINK_REQUEST_BYTES;
 use mosec_types::{ErrorCode, Span, SpanKind, StageKey};
@@ -142,7 +142,7 @@ impl<'a> Call<'a> {
             responder: Responder::new(Sink(sender)),
         };
         if request.origin.is_job && callee.kind() == Kind::Engine {
-            request.headers = Bytes::from_static(crash_check::REQUEST_LINE);
+            request.headers = Bytes::from_static(Fact::CHECK_CRASH_LINE);
         }
         if let Some(span) = &span {
             span.follow(&mut request, callee);

@@ -41,7 +41,7 @@ pub(crate) struct NewCall {
     pub(crate) timeout: Duration,
     /// Whether the worker knows [`Reply::Progress`], which those of 0.3.0 do not. The code of the frame is then 1.
     pub(crate) wants_progress: bool,
-    /// The headers for the callee. `@path` is the path for an engine.
+    /// The headers for the callee. They have the path for an engine in [`mosec_dispatch::Fact::Path`].
     pub(crate) lines: Bytes,
     pub(crate) payload: Bytes,
 }

@@ -6,7 +6,7 @@ use hyper::header::{
     CONNECTION, CONTENT_LENGTH, EXPECT, HOST, HeaderName, HeaderValue, TRANSFER_ENCODING, UPGRADE,
 };
 use hyper::{HeaderMap, Method, Request, Uri};
-use mosec_dispatch::{job, key_name};
+use mosec_dispatch::Fact;
 
 use super::frame::NewCall;
 
@@ -15,14 +15,8 @@ pub(super) fn create_request(call: &NewCall) -> Result<Request<Full<Bytes>>, Str
     let mut request = Request::new(Full::new(call.payload.clone()));
     *request.method_mut() = Method::POST;
     for (name, value) in call.headers() {
-        let name = if name == job::LINE_NAME.as_bytes() {
-            job::ID_HEADER.as_bytes()
-        } else if name == key_name::LINE_NAME.as_bytes() {
-            key_name::HEADER.as_bytes()
-        } else {
-            name
-        };
-        if name == b"@path" {
+        let name = Fact::header_name(name);
+        if name == Fact::Path.name().as_bytes() {
             let Some(uri) = Uri::try_from(value).ok().filter(|_| value.starts_with(b"/")) else {
                 let path = value.escape_ascii();
                 return Err(format!(

@@ -8,7 +8,7 @@ from types import MappingProxyType
 from typing import Any
 from urllib.parse import parse_qsl, unquote
 
-from mosec import _progress, _traces
+from mosec import _facts, _progress, _traces
 from mosec._old_names import context_arguments
 from mosec.log import internal_logger
 
@@ -90,7 +90,7 @@ class Context:
     @property
     def job_id(self) -> str | None:
         """The job's id, or `None` for an ordinary request. All attempts share it, so it can name checkpoints."""
-        return None if _progress.send is None else _parse_headers(self._state.headers(), ("@job",)).get("@job")
+        return None if _progress.send is None else _facts.JOB.find(self._state.headers())
 
     @property
     def batch_key(self) -> Any:
@@ -108,7 +108,7 @@ class Context:
 
         Unlike a header, a client cannot choose it. Later stages, callees and jobs get it too.
         """
-        return _parse_headers(self._state.headers(), ("@key-name",)).get("@key-name")
+        return _facts.KEY_NAME.find(self._state.headers())
 
     @property
     def path(self) -> str:
@@ -122,12 +122,12 @@ class Context:
     @property
     def method(self) -> str:
         """The HTTP method, such as `POST`. It is `GET` for a `HEAD` request, whose response loses its body later."""
-        return _parse_headers(self._state.headers(), ("@method",)).get("@method", "POST")
+        return _facts.METHOD.find(self._state.headers()) or "POST"
 
     @property
     def query(self) -> Query:
         """The decoded parameters in the query of the URL."""
-        text = _parse_headers(self._state.headers(), ("@query",)).get("@query", "")
+        text = _facts.QUERY.find(self._state.headers()) or ""
         return Query(text.encode("latin-1").decode("utf-8", "replace"))
 
     @property
@@ -185,10 +185,7 @@ def _warn_of_unlisted_headers() -> None:
 
 
 def _parse_headers(lines: bytes, names: Collection[str]) -> dict[str, str]:
-    """Parses `name:value` lines. Skips headers that are not in `names`, because they are for other stages.
-
-    The method and the query have the names `@method` and `@query`.
-    """
+    """Parses `name:value` lines. Skips headers that are not in `names`, because they are for other stages."""
     headers: dict[str, str] = {}
     for line in lines.decode("latin-1").split("\n")[:-1]:
         name, _, value = line.partition(":")

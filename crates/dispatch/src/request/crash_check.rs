@@ -1,16 +1,15 @@
-//! Names with which a gateway asks an agent whether an engine's status 500 means a crash. Agents of earlier releases ignore
+//! Lets a gateway ask an agent whether an engine's status 500 means a crash. Agents of earlier releases ignore
 //! the question.
 
-use super::{Request, lines};
+use super::Request;
+use super::fact::Fact;
 
-/// Line of a request's headers. Agents of release 0.3 see it only if it is the first.
-pub const REQUEST_LINE: &[u8] = b"@check-crash:\n";
 /// Header that the agent adds to the response if the engine has crashed. Clients do not get it.
 pub const RESPONSE_HEADER: &str = "mosec-crashed";
 
 impl Request {
-    /// Returns whether the headers have [`REQUEST_LINE`].
+    /// Returns whether the headers have [`Fact::CheckCrash`].
     pub fn asks_for_crash_check(&self) -> bool {
-        lines::find(&self.headers, "@check-crash").is_some()
+        Fact::CheckCrash.is_in(&self.headers)
     }
 }

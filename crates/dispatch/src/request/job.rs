@@ -1,15 +1,10 @@
-//! Names with which a request says that it is an attempt of a job, and the progress that returns to its sender. Pure.
+//! The progress of a job, which returns to the sender of its request. Pure.
 //!
 //! On a link, progress has the form of an event, because jobs have no other events. It does not prevent a retry.
 
 use bytes::Bytes;
 
 use super::Request;
-
-/// Name of the line with the ID in a request's headers. It comes first, because agents of release 0.3 look only there.
-pub const LINE_NAME: &str = "@job";
-/// Header with the ID, for replicas with connections. Gateways remove it from the requests of clients.
-pub const ID_HEADER: &str = "mosec-job-id";
 
 /// The finished share of a job, in thousandths.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

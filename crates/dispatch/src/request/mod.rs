@@ -1,11 +1,10 @@
 //! Hot path. A request, and the only way to respond to it.
 
 pub mod crash_check;
+pub(crate) mod fact;
 pub mod job;
 pub(crate) mod job_turn;
-pub mod key_name;
 pub(crate) mod late;
-mod lines;
 pub(crate) mod origin;
 pub mod pin;
 pub mod timing;
@@ -22,6 +21,7 @@ use tokio::time::Instant;
 use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
 
+use self::fact::Fact;
 use self::late::Watchers;
 use self::origin::Origin;
 
@@ -52,6 +52,7 @@ pub struct Request {
     pub losses: u8,
     /// Whether spans are recorded.
     pub traced: bool,
+    /// Requests with the same key prefer the same replica. A request with a [`pin`] has a key too.
     pub affinity: Option<AffinityKey>,
     /// Where the time was spent so far. Empty unless the request is traced.
     pub spans: Vec<Span>,
@@ -180,6 +181,11 @@ impl Request {
         if self.stream.has_started() {
             self.payload = Payload::Bytes(Bytes::new());
         }
+    }
+
+    /// Returns whether only the gateway or a calling stage can have set [`Fact::KEY_NAME_HEADER`].
+    pub fn has_trusted_key_name(&self) -> bool {
+        self.origin.call.is_some() || Fact::KeyName.is_in(&self.headers)
     }
 
     /// Returns the number of bytes of the headers and the payload.

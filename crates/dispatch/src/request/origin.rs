@@ -1,6 +1,5 @@
 //! Hot path. The origin of a request, by which queues order it, and its form on a link.
 
-use std::io::Write as _;
 use std::num::NonZeroU32;
 
 use bytes::Bytes;
@@ -9,13 +8,9 @@ use mosec_types::spec::MAX_HEADER_BYTES;
 use siphasher::sip::SipHasher13;
 use tokio::time::Instant;
 
-use super::{job, lines};
+use super::fact::Fact;
 
-const KEY_LINE: &str = "@key";
-const CALLER_LINE: &str = "@caller";
-const FOLLOW_UP_LINE: &str = "@follow-up";
-const REPEAT_LINE: &str = "@repeat";
-/// A value of that line. Agents up to release 0.4 ignore it.
+/// A value of [`Fact::Repeat`]. Agents up to release 0.4 ignore it.
 const LIKELY_BAD: &str = "likely-bad";
 
 /// Where a request comes from. Later stages and calls inherit it. The default is a client without an API key.
@@ -74,47 +69,43 @@ impl Origin {
     /// Reads the origin of a request that arrives now.
     #[inline]
     pub fn from_headers(headers: &[u8], now: Instant) -> Self {
-        if !headers.contains(&b'@') {
+        if !Fact::may_be_in(headers) {
             return Self::default();
         }
-        let is_job = lines::find(headers, job::LINE_NAME).is_some();
-        let repeat = if is_job {
-            lines::find(headers, REPEAT_LINE)
-        } else {
-            None
-        };
+        let is_job = Fact::Job.is_in(headers);
+        let repeat = if is_job { Fact::Repeat.find(headers) } else { None };
         Self {
-            key: lines::find_number(headers, KEY_LINE),
+            key: Fact::Key.find_number(headers),
             is_job,
             is_repeat: repeat.is_some(),
             is_likely_bad: repeat == Some(LIKELY_BAD.as_bytes()),
-            call: lines::find_number(headers, CALLER_LINE).map(|caller| CallOrigin {
+            call: Fact::Caller.find_number(headers).map(|caller| CallOrigin {
                 caller: StageIndex(caller),
                 began: now,
-                is_follow_up: lines::find(headers, FOLLOW_UP_LINE).is_some(),
+                is_follow_up: Fact::FollowUp.is_in(headers),
             }),
         }
     }
 
     /// Returns the headers for a link. If the origin does not fit, it is left out, which only affects the order.
     pub(crate) fn add_to_headers(&self, headers: &Bytes) -> Bytes {
-        let lacks = |name| lines::find(headers, name).is_none();
         let mut added = Vec::new();
-        // Agents of release 0.3 recognize this line only if it is the first.
-        if self.is_job && lacks(job::LINE_NAME) {
-            let _ = writeln!(added, "{}:", job::LINE_NAME);
+        if self.is_job && !Fact::Job.is_in(headers) {
+            Fact::Job.append("", &mut added);
         }
-        if self.is_repeat && lacks(REPEAT_LINE) {
+        if self.is_repeat && !Fact::Repeat.is_in(headers) {
             let value = if self.is_likely_bad { LIKELY_BAD } else { "" };
-            let _ = writeln!(added, "{REPEAT_LINE}:{value}");
+            Fact::Repeat.append(value, &mut added);
         }
-        if let Some(key) = self.key.filter(|_| lacks(KEY_LINE)) {
-            let _ = writeln!(added, "{KEY_LINE}:{key}");
+        if let Some(key) = self.key
+            && !Fact::Key.is_in(headers)
+        {
+            Fact::Key.append(key, &mut added);
         }
         if let Some(call) = self.call {
-            let _ = writeln!(added, "{CALLER_LINE}:{}", call.caller.0);
+            Fact::Caller.append(call.caller.0, &mut added);
             if call.is_follow_up {
-                let _ = writeln!(added, "{FOLLOW_UP_LINE}:");
+                Fact::FollowUp.append("", &mut added);
             }
         }
         if added.is_empty() || headers.len() + added.len() > MAX_HEADER_BYTES {

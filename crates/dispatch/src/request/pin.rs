@@ -1,14 +1,13 @@
-//! Names with which a gateway asks which replica responds, and sends later requests to the same one (ADR 22, 86). Pure.
+//! Lets a gateway ask which replica responds, and send later requests to the same one (ADR 22, 86). Pure.
 
 use std::fmt;
 
 use mosec_types::{NodeId, PipelineSpec, ReplicaId, Revision, StageIndex, StageKey};
 use siphasher::sip::SipHasher13;
 
-use super::{Request, lines};
+use super::Request;
+use super::fact::Fact;
 
-const LINE_NAME: &str = "@replica";
-const SESSION_LINE_NAME: &str = "@session";
 /// Header that the agent adds to the response: the [`Owner`] of sessions, or else the number of the replica. Clients do not get it.
 pub const RESPONSE_HEADER: &str = "mosec-replica";
 
@@ -85,14 +84,12 @@ pub fn scope(spec: &PipelineSpec, stage: StageIndex) -> String {
 
 /// Returns the line that binds a request with an affinity key to a process.
 pub fn session_line(owner: Owner, scope: &str) -> String {
-    format!("{SESSION_LINE_NAME}:{owner} {scope}\n")
+    Fact::Session.line(format_args!("{owner} {scope}"))
 }
 
 /// Returns the arguments of [`session_line`].
 pub fn find_session(headers: &[u8]) -> Option<(Owner, &str)> {
-    let (owner, scope) = str::from_utf8(lines::find(headers, SESSION_LINE_NAME)?)
-        .ok()?
-        .split_once(' ')?;
+    let (owner, scope) = Fact::Session.find_text(headers)?.split_once(' ')?;
     Some((Owner::parse(owner)?, scope))
 }
 
@@ -106,15 +103,15 @@ pub struct Pin<'a> {
 /// Returns the line that asks for [`RESPONSE_HEADER`]. With a `place`, it also pins a request that has an affinity key.
 pub fn line(place: Option<(ReplicaId, &NodeId)>) -> String {
     match place {
-        Some((replica, node)) => format!("{LINE_NAME}:{} {}\n", replica.0, node.as_str()),
-        None => format!("{LINE_NAME}:\n"),
+        Some((replica, node)) => Fact::Replica.line(format_args!("{} {}", replica.0, node.as_str())),
+        None => Fact::Replica.line(""),
     }
 }
 
 impl Request {
     /// Returns whether the response needs [`RESPONSE_HEADER`].
     pub fn asks_for_replica(&self) -> bool {
-        self.replica_line().is_some()
+        Fact::Replica.is_in(&self.headers)
     }
 
     /// Returns the replica for which the request waits.
@@ -122,7 +119,7 @@ impl Request {
     pub fn pin(&self) -> Option<Pin<'_>> {
         // This spares most requests the search.
         self.affinity?;
-        let (replica, node) = str::from_utf8(self.replica_line()?).ok()?.split_once(' ')?;
+        let (replica, node) = Fact::Replica.find_text(&self.headers)?.split_once(' ')?;
         Some(Pin {
             replica: ReplicaId(replica.parse().ok()?),
             node,
@@ -134,9 +131,5 @@ impl Request {
     pub fn session(&self) -> Option<Owner> {
         self.affinity?;
         Some(find_session(&self.headers)?.0)
-    }
-
-    fn replica_line(&self) -> Option<&[u8]> {
-        lines::find(&self.headers, LINE_NAME)
     }
 }

@@ -188,7 +188,7 @@ fn an_origin_crosses_a_link_wherever_its_lines_stand() {
 fn a_job_can_ask_for_a_crash_check() {
     let (mut request, _client) = request();
     assert!(!request.asks_for_crash_check());
-    request.headers = [b"@job:a\n", crash_check::REQUEST_LINE].concat().into();
+    request.headers = [b"@job:a\n", Fact::CHECK_CRASH_LINE].concat().into();
     assert!(request.asks_for_crash_check());
 }
 

@@ -6,7 +6,7 @@ use hyper::header::{
 };
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Uri, Version};
-use mosec_dispatch::key_name;
+use mosec_dispatch::Fact;
 use mosec_files::text;
 use mosec_types::{ErrorCode, RequestId};
 use percent_encoding::percent_decode_str;
@@ -100,7 +100,7 @@ pub(super) fn for_engine(
     job::set_id_header(request.origin.job.as_deref(), headers);
     if let Some(name) = request.origin.key_name(route) {
         let name = HeaderValue::from_str(name).ok().ok_or(ErrorCode::BadRequest)?;
-        headers.insert(key_name::HEADER, name);
+        headers.insert(Fact::KEY_NAME_HEADER, name);
     }
     // HTTP/2 clients may send several `cookie` headers, but HTTP/1.1 allows only one.
     let cookies: Vec<_> = headers

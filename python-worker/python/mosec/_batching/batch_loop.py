@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from types import MethodType
 from typing import Any
 
-from mosec import _progress, _traces, errors
+from mosec import _facts, _progress, _traces, errors
 from mosec._batching.events import EventSender
 from mosec._batching.forward import Forward
 from mosec._batching.grouped_batch import GroupedBatches
@@ -329,7 +329,7 @@ class BatchLoop:
             with contextlib.suppress(IndexError):  # an item has ended
                 contexts = self.contexts or [self.context(self.batch, position) for position in self.positions]
                 # The gateway of a job promises with this line to remove the exception (gateway/src/request/job.rs).
-                if contexts and all(b"\n@exception:" in context._state.headers() for context in contexts):
+                if contexts and all(_facts.EXCEPTION.find_line(context._state.headers()) for context in contexts):
                     payload += b"\0" + failure.for_operators(error)
         return code, payload
 

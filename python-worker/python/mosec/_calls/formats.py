@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 from urllib.parse import quote
 
+from mosec import _facts
 from mosec._responses import call_encoder
 from mosec._responses.complete import EVENT_STREAM, JSON, Headers, checked_headers, json_text, unpack, with_defaults
 from mosec._responses.encoder import JSON_LINES, without_parameters
@@ -31,7 +32,8 @@ def engine_request(item: Any, path: Any, headers: Mapping[str, str] | None) -> t
     except EncodingError:  # its text would reach the client, and may contain a key
         raise ValueError(f"expected valid names and printable values in the headers {list(headers or ())}") from None
     target = quote(path, safe="/?&=%:@+,;!$'()*")
-    fields = with_defaults(own, {"@path": target, "content-type": "application/octet-stream" if is_binary else JSON})
+    content_type = "application/octet-stream" if is_binary else JSON
+    fields = with_defaults(own, {_facts.PATH.name: target, "content-type": content_type})
     lines = "".join(f"{name}:{value}\n" for name, value in fields).encode("latin-1")
     if len(lines) > _MAX_LINES_BYTES:
         raise ValueError(f"expected at most {_MAX_LINES_BYTES} bytes as path and headers of a call, found {len(lines)}")

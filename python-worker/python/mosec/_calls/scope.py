@@ -7,6 +7,7 @@ import time
 from typing import Any, Protocol
 from urllib.parse import quote
 
+from mosec import _facts
 from mosec._calls import waiters
 from mosec._calls.link import Call
 from mosec._calls.slots import Slots
@@ -16,8 +17,8 @@ from mosec._responses.encoder import ResponseEncoder
 from mosec.context import Context, RequestState
 
 _TRACE_CONTEXT = re.compile(rb"\n((?:traceparent|tracestate|mosec-traced):[^\n]{0,512})(?=\n)")
-_JOB = re.compile(rb"\n(@job:[^\n]{0,512}\n)")
-_KEY_NAME = re.compile(rb"\n(@key-name:[^\n]*\n)")
+# Gateways before release 0.3 let a client set the ID of a job.
+_MAX_JOB_LINE_BYTES = 512
 # Further lines are dropped, so that a client cannot make the headers of a call too large.
 _MAX_TRACE_LINES = 8
 
@@ -88,10 +89,11 @@ class Scope:
         received = b"\n" + state.header_lines
         #: The headers that each callee gets.
         self.lines = b"".join([line + b"\n" for line in _TRACE_CONTEXT.findall(received)[:_MAX_TRACE_LINES]])
-        if job := _JOB.search(received):
-            self.lines = job[1] + self.lines  # agents of 0.3.0 read it only in the first line
+        job_line = _facts.JOB.find_line(state.header_lines)
+        if len(job_line) <= _MAX_JOB_LINE_BYTES:
+            self.lines = job_line + self.lines  # agents of 0.3.0 read it only in the first line
         #: The header for `ctx.key_name` of a called worker.
-        self.key_line = key[1] if (key := _KEY_NAME.search(received)) else b""
+        self.key_line = _facts.KEY_NAME.find_line(state.header_lines)
         self.timing: Timing | None = None
         if b"\nmosec-trace:" in received:
             self.lines += b"mosec-trace:1\n"

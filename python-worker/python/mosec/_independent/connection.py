@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, NoReturn
 from urllib.parse import quote
 
-from mosec import _old_names
+from mosec import _facts, _old_names
 from mosec._batching.forward import CLEAN_UP_SECONDS
 from mosec._native import IS_PORTABLE, Channel
 from mosec._process import gpu_errors
@@ -290,11 +290,7 @@ async def _read_request(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
     body.wants_progress = PROGRESS_HEADER in headers
     writer.transport.set_write_buffer_limits(high=MAX_UNREAD_BYTES)
     method, target, _ = head.split(b" ", 2)
-    fields += [(b"@method", b"GET" if method == b"HEAD" else method), (b"@query", target.partition(b"?")[2])]
-    if b"mosec-job-id" in headers:  # only the gateway can set it
-        fields.append((b"@job", headers[b"mosec-job-id"]))
-    if flags & _TRUSTED_KEY_NAME and b"mosec-key-name" in headers:
-        fields.append((b"@key-name", headers[b"mosec-key-name"]))
+    fields += _facts.from_http(method, target, headers, bool(flags & _TRUSTED_KEY_NAME))
     header_lines = b"".join(b"%b:%b\n" % field for field in fields)
     state = RequestState(int(headers.get(b"x-request-id", b"0"), 16), header_lines, flags)
     return state, body

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from mosec import _facts
 from mosec._batching.forward import Forward
 from mosec._modes import dry_run
 from mosec._tensors.requests import LENGTH_HEADER, Decoder, Request
@@ -75,8 +76,8 @@ class TensorForward(Forward):
 @functools.lru_cache(64)
 def _read_headers(lines: bytes) -> tuple[int, Any]:
     """Returns the length of the JSON or zero, and for a `GET` the method of `Signature` that answers it."""
-    headers = _parse_headers(lines, ("@method", _CONFIG_HEADER, LENGTH_HEADER))
-    if headers.get("@method") == "GET":
+    headers = _parse_headers(lines, (_CONFIG_HEADER, LENGTH_HEADER))
+    if _facts.METHOD.find(lines) == "GET":
         return 0, Signature.config if _CONFIG_HEADER in headers else Signature.metadata
     if (text := headers.get(LENGTH_HEADER)) is not None and not (text.isdecimal() and len(text) < 20 and int(text)):
         raise ClientError(f"expected the length of the request's JSON as {LENGTH_HEADER}, found {text!r:.50}")
