@@ -37,8 +37,8 @@ pub use request::job_turn::JobTurn;
 pub use request::origin::{CallOrigin, Origin};
 pub use request::tunnel_response::TunnelResponse;
 pub use request::{
-    Outcome, Request, Responder, ResponseSink, Returned, Stream, Tunnel, TunnelStream, crash_check, job,
-    pin, timing,
+    Outcome, Request, Responder, ResponseSink, Returned, Stream, Tunnel, TunnelStream, crash_check, job, pin,
+    timing,
 };
 pub use target::{BatchOwner, DispatchedBatch, Target};
 pub use traces::TracedStages;

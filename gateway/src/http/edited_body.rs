@@ -33,7 +33,7 @@ pub(crate) fn edit(mut response: HttpResponse, editor: impl Editor) -> HttpRespo
     response.headers_mut().remove(CONTENT_LENGTH);
     let messages = Messages::new(editor, response::has_events(&response));
     response.map(|source| {
-        ResponseBody::Engine(Box::pin(EditedBody {
+        ResponseBody::Tunnel(Box::pin(EditedBody {
             source,
             messages,
             end: None,

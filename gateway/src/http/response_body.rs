@@ -17,7 +17,7 @@ type Stream = Pin<Box<dyn Body<Data = Bytes, Error = BodyError> + Send>>;
 pub(crate) enum ResponseBody {
     Full(FullBody),
     Events(Stream),
-    Engine(Stream),
+    Tunnel(Stream),
     /// A complete result that is not in memory, or that has trailers.
     File(Stream),
     /// One of the others, which the access log measures. Only hyper sees it.
@@ -65,14 +65,14 @@ impl FullBody {
 
 impl ResponseBody {
     pub(crate) fn is_stream(&self) -> bool {
-        matches!(self, Self::Events(_) | Self::Engine(_))
+        matches!(self, Self::Events(_) | Self::Tunnel(_))
     }
 
     /// Returns the bytes, or `None` if the body is a stream or empty. Must be called before the body is sent.
     pub(crate) fn full_bytes(&self) -> Option<&Bytes> {
         match self {
             Self::Full(body) => Some(&body.remaining).filter(|bytes| !bytes.is_empty()),
-            Self::Events(_) | Self::Engine(_) | Self::File(_) | Self::Logged(_) => None,
+            Self::Events(_) | Self::Tunnel(_) | Self::File(_) | Self::Logged(_) => None,
         }
     }
 }
@@ -97,7 +97,7 @@ impl Body for ResponseBody {
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         match self.get_mut() {
             Self::Full(body) => Poll::Ready(body.next_chunk().map(|bytes| Ok(Frame::data(bytes)))),
-            Self::Events(body) | Self::Engine(body) | Self::File(body) | Self::Logged(body) => {
+            Self::Events(body) | Self::Tunnel(body) | Self::File(body) | Self::Logged(body) => {
                 body.as_mut().poll_frame(context)
             }
         }
@@ -106,7 +106,7 @@ impl Body for ResponseBody {
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Full(body) => body.remaining.is_empty(),
-            Self::Events(body) | Self::Engine(body) | Self::File(body) | Self::Logged(body) => {
+            Self::Events(body) | Self::Tunnel(body) | Self::File(body) | Self::Logged(body) => {
                 body.is_end_stream()
             }
         }
@@ -115,7 +115,7 @@ impl Body for ResponseBody {
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Full(body) => SizeHint::with_exact(body.remaining.len() as u64),
-            Self::Events(body) | Self::Engine(body) | Self::File(body) | Self::Logged(body) => {
+            Self::Events(body) | Self::Tunnel(body) | Self::File(body) | Self::Logged(body) => {
                 body.size_hint()
             }
         }

@@ -6,7 +6,7 @@ use hyper::http::request::Parts;
 use mosec_types::{ErrorCode, RequestId};
 
 use super::inbound::Inbound;
-use super::{engine, key_rejection, models, tensors};
+use super::{key_rejection, models, tensors, tunnel};
 use crate::http::errors::{self, ErrorFormat, RequestError};
 use crate::http::reply::Reply;
 use crate::http::{cors, response};
@@ -63,7 +63,7 @@ pub(crate) async fn admit(shared: &Shared, request: &mut Inbound) -> Result<Admi
     }
     let head = &request.head;
     if route.kind == RouteKind::WebSockets {
-        if let Some(response) = engine::refuse_handshake(shared, head) {
+        if let Some(response) = tunnel::refuse_handshake(shared, head) {
             return Err(response::complete(response, id, &head.method).into());
         }
     } else if !route.accepts(&head.method) {

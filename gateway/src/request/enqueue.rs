@@ -5,15 +5,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hyper::{HeaderMap, Method};
 use mosec_dispatch::{
-    AffinityKey, Fact, Outcome, Payload, Request, Responder, ResponseSink, Returned, SessionTarget, Stream,
-    TracedStages, Tunnel, affinity, pin,
+    Fact, Outcome, Payload, Request, Responder, ResponseSink, Returned, Stream, TracedStages, Tunnel,
+    affinity, pin,
 };
-use mosec_types::{ErrorCode, ReplicaId, RequestId, Revision};
+use mosec_types::{ErrorCode, ReplicaId, RequestId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::headers;
 use super::inbound::{Inbound, Origin};
+use super::replica_choice::{ReplicaChoice, SessionBinding, SessionRestart};
 use crate::access_log;
 use crate::http::errors::ErrorFormat;
 use crate::http::events::{self, EventStream};
@@ -52,7 +53,7 @@ pub(super) fn enqueue(
             headers,
             payload: received.body.clone(),
             losses: received.losses,
-            affinity: received.affinity,
+            affinity: received.replica.key(),
             // The metrics contain the spans of all requests except streams and requests with a connection.
             traced: route.kind == RouteKind::Batches,
             spans: Vec::new(),
@@ -60,7 +61,8 @@ pub(super) fn enqueue(
             responder,
         };
         // A successor with events has no jobs, and its events must not be read as progress.
-        if let Some(job) = received.origin.job.as_ref().filter(|_| !route.is_sse_worker())
+        if let Some(job) = &received.origin.job
+            && !route.is_sse_worker()
             && let Err(code) = job.attach(&mut request)
         {
             request.fail(code);
@@ -72,7 +74,7 @@ pub(super) fn enqueue(
             }
         });
         let dispatcher = router.dispatchers.dispatcher(route.first_stage);
-        let target = received.session.as_ref().and_then(|it| it.target.as_ref());
+        let target = received.replica.session().and_then(|it| it.target.as_ref());
         let rejected = match (&dispatcher, target) {
             (None, _) => Some((request, ErrorCode::NoReplica)),
             (Some(dispatcher), Some(target)) => dispatcher.submit_to(target, request),
@@ -122,21 +124,8 @@ pub(super) struct ReceivedRequest {
     pub(super) was_queued: bool,
     /// Number of replicas that failed while they had the request.
     pub(super) losses: u8,
-    pub(super) affinity: Option<AffinityKey>,
-    /// Whether only one replica can serve the request.
-    pub(super) is_pinned: bool,
-    pub(super) session: Option<Box<Session>>,
+    pub(super) replica: ReplicaChoice,
     origin: Origin,
-}
-
-/// The way to the only process that may get a request.
-pub(super) struct Session {
-    pub(super) node: u32,
-    revision: Revision,
-    /// Set before each attempt.
-    pub(super) target: Option<SessionTarget>,
-    /// The key and the first lines for a new session, if the request may begin one after this one is lost.
-    restart: Option<(Option<AffinityKey>, Bytes)>,
 }
 
 impl ReceivedRequest {
@@ -154,9 +143,7 @@ impl ReceivedRequest {
                 .and_then(OpenRequest::backlog_end),
             was_queued: false,
             losses: 0,
-            affinity: None,
-            is_pinned: false,
-            session: None,
+            replica: ReplicaChoice::Any,
             origin: request.origin.clone(),
         }
     }
@@ -170,8 +157,9 @@ impl ReceivedRequest {
     pub(super) fn ask_for_replica(&mut self, route: &Route, wanted: Option<ReplicaId>) {
         let place = route.nodes.iter().find(|(replica, _)| Some(*replica) == wanted);
         let line = pin::line(place.map(|(replica, node)| (*replica, node)));
-        self.is_pinned = place.is_some();
-        self.affinity = place.map(|_| affinity::key_of(line.as_bytes())).or(self.affinity);
+        if place.is_some() {
+            self.replica = ReplicaChoice::Pinned(affinity::key_of(line.as_bytes()));
+        }
         self.first_lines = [&self.first_lines, line.as_bytes()].concat().into();
     }
 
@@ -181,20 +169,24 @@ impl ReceivedRequest {
             return;
         };
         let line = pin::session_line(owner, &pin::scope(&route.pipeline, route.last_stage));
-        self.session = Some(Box::new(Session {
+        let restart = may_restart.then(|| SessionRestart {
+            key: self.replica.key(),
+            first_lines: self.first_lines.clone(),
+        });
+        self.replica = ReplicaChoice::Session(Box::new(SessionBinding {
+            key: affinity::key_of(line.as_bytes()),
             node,
             revision: owner.stage.revision,
             target: None,
-            restart: may_restart.then(|| (self.affinity, self.first_lines.clone())),
+            restart,
         }));
-        (self.is_pinned, self.affinity) = (true, Some(affinity::key_of(line.as_bytes())));
         self.first_lines = [&self.first_lines, line.as_bytes()].concat().into();
         self.mark_other_revision(route);
     }
 
     /// Keeps the result out of the rollout of `route` if the session belongs to another revision.
     fn mark_other_revision(&self, route: &mut Arc<Route>) {
-        if let Some(session) = &self.session
+        if let Some(session) = self.replica.session()
             && session.revision != route.first_stage.revision
         {
             Arc::make_mut(route).is_for_other_revision = true;
@@ -208,11 +200,14 @@ impl ReceivedRequest {
         route: &mut Arc<Route>,
         headers: &HeaderMap,
     ) -> bool {
-        let Some(restart) = self.session.as_mut().and_then(|it| it.restart.take()) else {
+        let ReplicaChoice::Session(session) = &mut self.replica else {
             return false;
         };
-        (self.affinity, self.first_lines) = restart;
-        (self.is_pinned, self.session) = (false, None);
+        let Some(restart) = session.restart.take() else {
+            return false;
+        };
+        self.replica = restart.key.into();
+        self.first_lines = restart.first_lines;
         router
             .select_successor(route, &self.method, headers)
             .map(|next| *route = next)

@@ -63,7 +63,7 @@ async fn infer(
     let mut received = ReceivedRequest::new(id, request, body);
     let headers = &mut request.head.headers;
     loop {
-        received.affinity = affinity_key(route, headers);
+        received.replica = affinity_key(route, headers).into();
         let pending = match enqueue(&shared.router, route, headers, &received)? {
             PendingResponse::Outcome(pending) => pending,
             PendingResponse::Events(events) => {

@@ -1,5 +1,5 @@
 //! Hot path. The steps of an [`Inbound`] request: [`admit()`] finds its route and checks its key, and [`run`] gets its reply.
-//! Requests for batches continue in [`infer`], and those that get a connection to a replica in [`engine`].
+//! Requests for batches continue in [`infer`], and those that get a connection to a replica in [`tunnel`].
 //!
 //! These futures are copied for each request. Their boxes keep the state of the rarer cases out of them.
 
@@ -8,7 +8,6 @@ pub(crate) mod body_work;
 mod complete_response;
 mod count;
 mod early_head;
-mod engine;
 mod enqueue;
 mod expiry;
 mod headers;
@@ -20,11 +19,13 @@ pub(crate) mod key_rejection;
 mod large;
 mod models;
 pub(crate) mod receive;
+mod replica_choice;
 mod response_id;
 pub(crate) mod route_settings;
 pub(crate) mod session_id;
 mod stream;
 mod tensors;
+mod tunnel;
 
 use std::sync::Arc;
 
@@ -100,7 +101,7 @@ pub(crate) async fn run(shared: &Arc<Shared>, admitted: Admitted, request: &mut 
         response::add_request_id(&mut reply.response, id);
     }
     // A replica with a connection has received the method, so its response has no body.
-    if is_head && !matches!(reply.response.body(), ResponseBody::Engine(_)) {
+    if is_head && !matches!(reply.response.body(), ResponseBody::Tunnel(_)) {
         reply.response = response::without_body(reply.response);
     }
     if let Some(meter) = meter {
@@ -139,7 +140,7 @@ async fn run_when_active(
     };
     let timing = waited.and_then(|time| server_timing::of_start(&request.head.headers, time));
     let mut reply = if route.has_connections() {
-        engine::handle(shared, route, id, request, waiting).await
+        tunnel::handle(shared, route, id, request, waiting).await
     } else {
         infer::handle(shared, route, id, request).await
     };

@@ -14,6 +14,7 @@ const MOVED_TARGETS: &[(&str, &str)] = &[
         "mosec_control_plane::leader::reconciler",
     ),
     ("mosec_control_plane::reports", "mosec_scheduler::reports"),
+    ("mosec_gateway::request::engine", "mosec_gateway::request::tunnel"),
     ("mosec_node_agent::code", "mosec_provision::code"),
     ("mosec_node_agent::isolation", "mosec_provision::isolation"),
     ("mosec_node_agent::model_files", "mosec_provision::model_files"),

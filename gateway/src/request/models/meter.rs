@@ -68,7 +68,7 @@ impl TokenMeter {
             ResponseBody::Full(_) | ResponseBody::Logged(_) => body,
             ResponseBody::Events(stream) => ResponseBody::Events(Box::pin(stream.inspect_frame(scan))),
             ResponseBody::File(stream) => ResponseBody::File(Box::pin(stream.inspect_frame(scan))),
-            ResponseBody::Engine(stream) => ResponseBody::Engine(Box::pin(stream.inspect_frame(scan))),
+            ResponseBody::Tunnel(stream) => ResponseBody::Tunnel(Box::pin(stream.inspect_frame(scan))),
         });
         match self.remover {
             Some(remover) if has_events(&response) => edited_body::edit(response, remover),

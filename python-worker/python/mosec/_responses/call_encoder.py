@@ -16,7 +16,7 @@ PART_HEADER = struct.Struct("<HQ")
 ERROR_WITH_HEAD, PROGRESS = 1, 2
 #: The header with which a caller asks for these two. Same as in node-agent/src/calls/call.rs.
 PROGRESS_HEADER = b"mosec-call-progress"
-#: Marks the error of a job that a neighbor may have caused. Same as in gateway/src/request/engine/worker_error.rs.
+#: Marks the error of a job that a neighbor may have caused. Same as in gateway/src/request/tunnel/worker/error.rs.
 SHARED_ERROR = "mosec-shared-error"
 #: Minimum seconds between two reports, so that a fast model pays little for them.
 PROGRESS_INTERVAL = 0.1

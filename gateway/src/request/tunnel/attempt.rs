@@ -15,11 +15,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::activity::Activity;
 use super::forwarded::Source;
-use super::head::for_engine;
+use super::head::for_replica;
 use super::prepare::Prepared;
-use super::repeat;
+use super::queued::Tunnels;
 use super::request_body::ClientBodyReader;
-use super::tunnels::Tunnels;
+use super::{engine, repeat, worker};
 use crate::http::errors::RequestError;
 use crate::request::early_head::Waiting;
 use crate::request::enqueue::ReceivedRequest;
@@ -67,9 +67,15 @@ pub(super) async fn until_response(
         if tunnel.is_err() && !expects_continue {
             body.discard().await;
         }
-        let (tunnel, connected) = (tunnel?, Instant::now());
+        let tunnel = tunnel?;
+        let connected = Instant::now();
         activity.record();
-        let sent_head = for_engine(request, route, prepared.id, &source, prepared.has_body)?;
+        let mut sent_head = for_replica(request, route, &source)?;
+        if route.is_engine() {
+            engine::complete_headers(&mut sent_head.headers, prepared.id, prepared.has_body);
+        } else {
+            worker::complete_headers(&mut sent_head.headers, prepared.id);
+        }
         let http = HttpRequest::from_parts(sent_head, body.restart());
         match send(tunnel, http, activity, deadline).await {
             Ok((response, connection)) => {

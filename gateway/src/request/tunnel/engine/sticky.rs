@@ -145,7 +145,7 @@ pub(super) fn key_of_new_session(route: &Route, request: &Inbound, id: RequestId
 }
 
 /// Removes the header in which the agent names the replica of a response.
-pub(super) fn take_owner(route: &Route, headers: &mut HeaderMap) -> Option<Owner> {
+pub(in crate::request::tunnel) fn take_owner(route: &Route, headers: &mut HeaderMap) -> Option<Owner> {
     let value = headers.remove(pin::RESPONSE_HEADER)?;
     let text = value.to_str().ok()?;
     Owner::parse(text).or_else(|| {
@@ -158,7 +158,7 @@ pub(super) fn take_owner(route: &Route, headers: &mut HeaderMap) -> Option<Owner
 }
 
 /// Adds the owner to a response.
-pub(super) fn add_owner(
+pub(in crate::request::tunnel) fn add_owner(
     route: &Route,
     request: &Inbound,
     is_stored: bool,
@@ -219,7 +219,7 @@ fn own_links(route: &Route, request: &Inbound) -> Vec<String> {
 }
 
 /// Deletes the cookie if its session is lost or cannot even serve a page, so that the next request begins a new one.
-pub(super) fn forget_if_unusable(route: &Route, request: &Inbound, reply: &mut Reply) {
+pub(in crate::request::tunnel) fn forget_if_unusable(route: &Route, request: &Inbound, reply: &mut Reply) {
     let is_lost = matches!(
         reply.failure,
         Some(Failure::Error {
@@ -246,7 +246,7 @@ fn set_cookie(route: &Route, value: &str, headers: &mut HeaderMap) {
 }
 
 /// Returns the remedy if an engine may not have found a response because another replica has it.
-pub(super) fn hint(route: &Route, status: StatusCode) -> Option<&'static str> {
+pub(in crate::request::tunnel) fn hint(route: &Route, status: StatusCode) -> Option<&'static str> {
     let is_possible =
         status == StatusCode::NOT_FOUND && !route.has_sticky_responses() && route.nodes.len() > 1;
     is_possible

@@ -1,26 +1,25 @@
-//! Passes HTTP requests to engines, and their responses to clients. Bodies are streamed in both directions.
+//! Passes HTTP requests through tunnels, and their responses to clients. Bodies are streamed in both directions.
 //!
-//! The stage of the route selects an engine, as it selects a worker for other requests. The gateway then gets a connection
-//! to this engine, and uses it for one request. Workers that process several requests at the same time are engines, too.
-//! A request takes three steps: [`prepare`], [`attempt`] and [`finish`].
+//! The stage of the route selects a replica, as for other requests. The gateway then gets a connection to this replica, and
+//! uses it for one request. A request takes three steps: [`prepare`], [`attempt`] and [`finish`].
+//!
+//! The replica is an [`engine`], or a [`worker`] with connections. These two modules have what differs between them.
 
 mod activity;
 mod affinity;
 mod attempt;
+mod engine;
 mod exchange;
 mod finish;
 mod forwarded;
-mod frames;
 mod head;
 mod prepare;
+mod queued;
 mod repeat;
 mod request_body;
 mod response_body;
-mod sticky;
-mod tunnels;
 mod upgrade;
-mod websocket;
-mod worker_error;
+mod worker;
 
 use std::sync::Arc;
 
@@ -29,7 +28,8 @@ use hyper::header::LOCATION;
 use mosec_types::{ErrorCode, RequestId};
 use tokio::time::Instant;
 
-pub(super) use self::websocket::refuse_handshake;
+use self::engine::sticky;
+pub(super) use self::worker::websocket::refuse_handshake;
 use super::count::CountGuard;
 use super::early_head::Waiting;
 use super::inbound::Inbound;
@@ -55,8 +55,14 @@ pub(super) async fn handle(
         response.headers_mut().insert(LOCATION, location);
         return response.into();
     }
-    let (started, mut guard) = (Instant::now(), CountGuard::new(route));
-    let (prepared, received) = match prepare::prepare(shared, &mut guard.route, id, started, request).await {
+    let started = Instant::now();
+    let mut guard = CountGuard::new(route);
+    let prepared = if guard.route.is_engine() {
+        engine::prepare(shared, &mut guard.route, id, started, request).await
+    } else {
+        worker::prepare(shared, &guard.route, id, started, request).await
+    };
+    let (prepared, received) = match prepared {
         Ok(prepared) => prepared,
         Err(code) => return guard.fail(shared, id, &request.head.headers, code.into()),
     };

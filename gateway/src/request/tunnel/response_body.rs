@@ -21,7 +21,7 @@ use crate::http::stall::ReadProgress;
 const HEAD_PAUSE: Duration = Duration::from_millis(10);
 
 /// Body of an engine's response. If it is dropped before its end, the connection to the engine is closed.
-pub(super) struct EngineBody {
+pub(super) struct TunnelBody {
     incoming: Incoming,
     /// Sends the request and receives the response.
     connection: AbortOnDropHandle<()>,
@@ -49,7 +49,7 @@ impl AsRef<[u8]> for UnsentData {
     }
 }
 
-impl EngineBody {
+impl TunnelBody {
     pub(super) fn new(
         incoming: Incoming,
         connection: AbortOnDropHandle<()>,
@@ -117,7 +117,7 @@ impl EngineBody {
     }
 }
 
-impl Body for EngineBody {
+impl Body for TunnelBody {
     type Data = Bytes;
     type Error = BodyError;
 
@@ -166,7 +166,7 @@ impl Body for EngineBody {
     }
 }
 
-impl Drop for EngineBody {
+impl Drop for TunnelBody {
     fn drop(&mut self) {
         // Hyper does not ask for the end of a body whose length it knows.
         if self.incoming.is_end_stream() {

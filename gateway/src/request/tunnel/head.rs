@@ -1,20 +1,18 @@
 //! Changes the heads of requests and responses that pass the gateway. Pure.
 
 use hyper::header::{
-    ACCEPT, CONTENT_LENGTH, COOKIE, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue, TRANSFER_ENCODING,
-    UPGRADE,
+    ACCEPT, COOKIE, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue, TRANSFER_ENCODING, UPGRADE,
 };
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Uri, Version};
 use mosec_dispatch::Fact;
 use mosec_files::text;
-use mosec_types::{ErrorCode, RequestId};
+use mosec_types::ErrorCode;
 use percent_encoding::percent_decode_str;
 
 use super::forwarded::{self, Source};
 use crate::http::connection_headers::remove_connection_headers;
 use crate::http::json::{Object, to_standard};
-use crate::http::response::X_REQUEST_ID;
 use crate::request::inbound::Inbound;
 use crate::request::job;
 use crate::routing::route::Route;
@@ -77,18 +75,12 @@ pub(super) fn root_redirect(head: &Parts, strip: &str) -> Option<HeaderValue> {
     HeaderValue::try_from(format!("./{name}/{rest}")).ok()
 }
 
-/// Returns the head of a client's request in the form that the engine gets. `has_body`: whether a body follows the head.
+/// Returns the head of a client's request in the form that engines and workers have in common.
 ///
 /// # Errors
 ///
 /// Returns an error if the path is invalid without the route's `strip`.
-pub(super) fn for_engine(
-    request: &Inbound,
-    route: &Route,
-    id: RequestId,
-    source: &Source,
-    has_body: bool,
-) -> Result<Parts, ErrorCode> {
+pub(super) fn for_replica(request: &Inbound, route: &Route, source: &Source) -> Result<Parts, ErrorCode> {
     let client_head = &request.head;
     let uri = engine_uri(&client_head.uri, &route.strip)?;
     let mut head = Request::new(()).into_parts().0;
@@ -115,12 +107,6 @@ pub(super) fn for_engine(
     }
     // The gateway has already asked the client for the body.
     headers.remove(EXPECT);
-    if !route.is_engine() {
-        headers.remove(CONTENT_LENGTH);
-    } else if has_body && !headers.contains_key(CONTENT_LENGTH) {
-        // Without this header, hyper would drop the body of a GET.
-        headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
-    }
     // Clients send the host in this header, or over HTTP/2 in the URI.
     let host = client_head.uri.authority();
     if let Some(host) = host.and_then(|host| HeaderValue::from_str(host.as_str()).ok()) {
@@ -136,11 +122,6 @@ pub(super) fn for_engine(
     headers
         .entry(HOST)
         .or_insert(HeaderValue::from_static("localhost"));
-    if let Ok(id) = HeaderValue::try_from(id.to_hex())
-        && !(route.is_engine() && headers.contains_key(&X_REQUEST_ID))
-    {
-        headers.insert(X_REQUEST_ID, id);
-    }
     Ok(head)
 }
 

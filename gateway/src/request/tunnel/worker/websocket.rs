@@ -13,12 +13,12 @@ use mosec_types::ErrorCode;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, sink, split};
 use tokio::time::{sleep, timeout};
 
-use super::exchange::Exchange;
 use super::frames::Frames;
-use super::head::is_upgrade;
-use super::upgrade::{BUFFER_BYTES, copy};
 use crate::http::cors::{self, Access};
 use crate::http::response::{self, HttpResponse};
+use crate::request::tunnel::exchange::Exchange;
+use crate::request::tunnel::head::is_upgrade;
+use crate::request::tunnel::upgrade::{BUFFER_BYTES, copy};
 use crate::shared::Shared;
 
 const VERSION: HeaderValue = HeaderValue::from_static("13");
@@ -58,7 +58,12 @@ pub(in crate::request) fn refuse_handshake(shared: &Shared, head: &Parts) -> Opt
 }
 
 /// Copies data in both directions until the worker has closed the WebSocket, or one side has disconnected.
-pub(super) async fn connect(shared: &Shared, client: OnUpgrade, worker: OnUpgrade, mut exchange: Exchange) {
+pub(in crate::request::tunnel) async fn connect(
+    shared: &Shared,
+    client: OnUpgrade,
+    worker: OnUpgrade,
+    mut exchange: Exchange,
+) {
     let Ok((client, worker)) = tokio::try_join!(client, worker) else {
         return;
     };

@@ -9,12 +9,14 @@ use hyper::{HeaderMap, StatusCode, Version};
 use mosec_dispatch::crash_check;
 
 use super::attempt::Responded;
+use super::engine::sticky;
 use super::exchange::Exchange;
 use super::head::is_upgrade;
 use super::prepare::Prepared;
-use super::response_body::EngineBody;
+use super::repeat;
+use super::response_body::TunnelBody;
 use super::upgrade::connect_upgraded;
-use super::{repeat, sticky, websocket, worker_error};
+use super::worker::{error as worker_error, websocket};
 use crate::access_log;
 use crate::http::connection_headers::remove_connection_headers;
 use crate::http::errors::{ErrorFormat, RequestError};
@@ -160,5 +162,5 @@ fn pass_on(
         connection.detach();
         return response.map(|_| Bytes::new().into());
     }
-    response.map(|body| ResponseBody::Engine(Box::pin(EngineBody::new(body, connection, activity, exchange))))
+    response.map(|body| ResponseBody::Tunnel(Box::pin(TunnelBody::new(body, connection, activity, exchange))))
 }

@@ -9,13 +9,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::HeaderMap;
 use hyper::header::UPGRADE;
-use mosec_dispatch::{Tunnel, affinity};
-use mosec_types::ErrorCode;
+use mosec_dispatch::{AffinityKey, Tunnel, affinity};
+use mosec_types::{ErrorCode, RequestId};
 use tokio::time::{Instant, timeout_at};
 
 use crate::http::errors::RequestError;
 use crate::request::enqueue::{PendingResponse, ReceivedRequest, TunnelReceiver, enqueue};
 use crate::request::expiry;
+use crate::request::replica_choice::ReplicaChoice;
 use crate::routing::Router;
 use crate::routing::route::Route;
 use crate::routing::sessions::RETRY_PAUSE;
@@ -28,6 +29,8 @@ pub(super) struct Tunnels {
     request: ReceivedRequest,
     /// `None` while no revision has the request.
     receiver: Option<TunnelReceiver>,
+    /// How often a WebSocket has tried another node.
+    moves: u64,
 }
 
 impl Tunnels {
@@ -35,6 +38,7 @@ impl Tunnels {
         Self {
             request,
             receiver: None,
+            moves: 0,
         }
     }
 
@@ -45,7 +49,8 @@ impl Tunnels {
         route: &mut Arc<Route>,
         headers: &HeaderMap,
     ) -> Result<Tunnel, RequestError> {
-        let (request, is_engine) = (&mut self.request, route.is_engine());
+        let request = &mut self.request;
+        let is_engine = route.is_engine();
         // Each attempt has the full time limit, because the previous one may have run for longer than that. A route's own
         // timeout covers all attempts.
         if route.own_timeout().is_none() {
@@ -53,7 +58,9 @@ impl Tunnels {
         }
         let mut error: RequestError = loop {
             let deadline = request.deadline(route);
-            if let Some(session) = request.session.as_mut().filter(|_| self.receiver.is_none()) {
+            if self.receiver.is_none()
+                && let ReplicaChoice::Session(session) = &mut request.replica
+            {
                 let nodes = &router.session_nodes;
                 match Box::pin(nodes.connect(&router.dispatchers, route.first_stage, session.node, deadline))
                     .await
@@ -78,8 +85,11 @@ impl Tunnels {
             };
             let stage = route.first_stage;
             let dispatcher = || router.dispatchers.dispatcher(stage);
-            let _pinned_wait = request.is_pinned.then(|| Some(dispatcher()?.begin_pinned_wait()));
-            let may_move = !request.is_pinned
+            let _pinned_wait = request
+                .replica
+                .is_exact()
+                .then(|| Some(dispatcher()?.begin_pinned_wait()));
+            let may_move = !request.replica.is_exact()
                 && headers.contains_key(UPGRADE)
                 && route.nodes.windows(2).any(|pair| pair[0].1 != pair[1].1);
             let deadline = request.deadline(route);
@@ -94,16 +104,19 @@ impl Tunnels {
                 Ok(None) => break ErrorCode::Internal.into(),
                 Err(_) if until < deadline => {
                     if dispatcher().is_some_and(|it| it.free_credits() > 0) {
-                        request.affinity = Some(affinity::key_of(format!("{until:?}").as_bytes()));
-                        (request.was_queued, self.receiver) = (true, None);
+                        self.moves += 1;
+                        request.replica = ReplicaChoice::Preferred(key_of_move(request.id, self.moves));
+                        request.was_queued = true;
+                        self.receiver = None;
                     }
                     continue;
                 }
                 Err(_) => break ErrorCode::DeadlineExceeded.into(),
             };
             match (outcome.returned, outcome.code) {
-                (Some(returned), _) if request.session.is_some() => {
-                    (request.losses, self.receiver) = (returned.losses, None);
+                (Some(returned), _) if request.replica.session().is_some() => {
+                    request.losses = returned.losses;
+                    self.receiver = None;
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 (None, ErrorCode::SessionLost) if request.restart_session(router, route, headers) => {
@@ -129,6 +142,11 @@ impl Tunnels {
         route.record_result(error.code, request.arrived.elapsed());
         Err(error)
     }
+}
+
+/// Returns a key that leads to a random node, and to another one with each move.
+fn key_of_move(request: RequestId, moves: u64) -> AffinityKey {
+    affinity::key_of([request.0.to_le_bytes(), moves.to_le_bytes()].as_flattened())
 }
 
 /// Returns the error for a request that its stage has ended without a usable response.

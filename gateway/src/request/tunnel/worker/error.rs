@@ -16,16 +16,16 @@ const MOSEC_ERROR: HeaderName = HeaderName::from_static("mosec-error");
 /// Header that a job gets if its error may be that of another request.
 const SHARED: HeaderName = HeaderName::from_static("mosec-shared-error");
 /// Header with the percent-encoded exception of a job.
-pub(super) const EXCEPTION: HeaderName = HeaderName::from_static("mosec-exception");
+pub(in crate::request::tunnel) const EXCEPTION: HeaderName = HeaderName::from_static("mosec-exception");
 /// Maximum size of a text. It may quote the request.
 const MAX_TEXT_BYTES: usize = 1 << 20;
-pub(super) const ENGINE_OVERLOAD: Failure = Failure::Error {
+pub(in crate::request::tunnel) const ENGINE_OVERLOAD: Failure = Failure::Error {
     code: ErrorCode::QueueFull,
     may_have_run: true,
 };
 
 /// Returns the error whose text is the body of a response, and removes its header.
-pub(super) fn take_code(response: &mut Response<Incoming>) -> Option<ErrorCode> {
+pub(in crate::request::tunnel) fn take_code(response: &mut Response<Incoming>) -> Option<ErrorCode> {
     let status = response.status().as_u16();
     if status < 400 {
         return None;
@@ -36,7 +36,7 @@ pub(super) fn take_code(response: &mut Response<Incoming>) -> Option<ErrorCode> 
 }
 
 /// Returns how a neighbor may have caused the error of a job, and removes the header for this.
-pub(super) fn take_shared(response: &mut Response<Incoming>) -> Option<Failure> {
+pub(in crate::request::tunnel) fn take_shared(response: &mut Response<Incoming>) -> Option<Failure> {
     let mark = response.headers_mut().remove(SHARED)?;
     match response.status().as_u16() {
         // The code of such an error says more.
@@ -52,7 +52,11 @@ pub(super) fn take_shared(response: &mut Response<Incoming>) -> Option<Failure> 
 }
 
 /// Returns the body of a response, or the standard text of `code` if the body is too large, late or incomplete.
-pub(super) async fn read_text(response: Response<Incoming>, code: ErrorCode, timeout: Duration) -> Bytes {
+pub(in crate::request::tunnel) async fn read_text(
+    response: Response<Incoming>,
+    code: ErrorCode,
+    timeout: Duration,
+) -> Bytes {
     let is_json = response
         .headers()
         .get(CONTENT_TYPE)
