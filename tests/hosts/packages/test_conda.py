@@ -285,5 +285,5 @@ def test_an_engine_that_lacks_a_package_names_it(node):
 def test_the_instructions_name_the_micromamba_of_the_image():
     [version] = re.findall(r"micromamba:([\d.]+)", (ROOT / "Dockerfile").read_text())
     assert f"micromamba={version}=0" in (ROOT / "configs/docker/micromamba.sh").read_text()
-    for name in ("docs/guides/system-packages.md", "crates/provision/python/mosec_installer/conda.py"):
+    for name in ("docs/guides/packages.md", "crates/provision/python/mosec_installer/conda.py"):
         assert f"/download/{version}-0/" in (ROOT / name).read_text()
