@@ -46,7 +46,7 @@ class Worker(ABC):
     resp_mime_type: str = "application/json"
     #: Content type of the requests. Only used in the OpenAPI document.
     req_mime_type: str = "application/json"
-    #: Names of request headers to provide in `ctx.headers`. Other headers are not sent to workers.
+    #: Names of request headers to provide in `ctx.headers`. Other headers may also reach the process.
     request_headers: Sequence[str] = ()
     #: If true, `deserialize` and `deserialize_ipc` get a read-only `memoryview` instead of a copy. Views of large
     #: payloads use memory shared with the server, which stays allocated as long as the view or an array based on it
