@@ -30,7 +30,7 @@ pub use metrics::stage::BatchMetrics;
 pub use mosec_link::{AffinityKey, Demand, Offer, Part, Payload, Room, Window};
 pub use outage::Outages;
 pub use policy::targets::TargetId;
-pub use policy::{affinity, batch, concurrency, credit, cutoff, parts, places, queue, retry, sharing};
+pub use policy::{affinity, batch, concurrency, credit, cutoff, input_failures, parts, places, queue, retry, sharing};
 pub use registry::Registry;
 pub use request::fact::Fact;
 pub use request::job_turn::JobTurn;

@@ -1,13 +1,21 @@
-//! Follows one replica from a [suspicion](super::suspicion) to the end of its [probation](super::probation). Pure.
+//! Follows a replica that fails only some of its requests. Pure.
+//!
+//! 1. Its [failure score](super::failure_score) grows while it fails more than twice as often as the [reference](super::reference).
+//! 2. A high score begins a [probation](super::probation), in which it rests after each failure.
+//! 3. If the others then fail as often, inputs were the cause, and the probation ends. If not, the replica is ejected.
+//!
+//! A rest costs capacity, so an [overloaded](super::overloads) stage skips them, and has no proof for an ejection. The
+//! [failure ratio](super::failure_ratio) then lets the status show the replica as `flaky`, which has no effect on it.
 
 use mosec_types::peers::{StrictTally, Tally};
 use tokio::time::Instant;
 
-use super::contrast::Contrast;
+use super::failure_ratio::FailureRatio;
 use super::probation::{Others, Probation};
-use super::reference::Comparison;
-use super::suspicion::Suspicion;
-use super::{Attempt, Ejection, Fault, REFUSAL};
+use super::reference::ReferenceMembership;
+use super::failure_score::FailureScore;
+use super::attempt::{Attempt, FailureKind};
+use super::ejection::Ejection;
 
 /// The results of the replicas of a stage so far.
 #[derive(Clone, Copy)]
@@ -29,17 +37,17 @@ impl StageResults {
 pub(super) struct Flakiness {
     /// The part of this replica in [`StageResults::everywhere`].
     counted: StrictTally,
-    comparison: Comparison,
-    suspicion: Suspicion,
-    last_fault: Option<Fault>,
-    contrast: Contrast,
+    membership: ReferenceMembership,
+    failure_score: FailureScore,
+    last_fault: Option<FailureKind>,
+    failure_ratio: FailureRatio,
     pub(super) probation: Option<Probation>,
 }
 
 impl Flakiness {
-    /// Returns the result to add to `stage`, like the next two methods.
+    /// Returns the result to add to the tally of the stage, as the other methods that record one do.
     pub(super) fn record_success(&mut self, stage: StageResults, now: Instant) -> StrictTally {
-        self.suspicion.record(
+        self.failure_score.record(
             false,
             stage.everywhere.since(self.counted).reference,
             stage.remote_reference(),
@@ -53,18 +61,18 @@ impl Flakiness {
     pub(super) fn record_failure(
         &mut self,
         attempt: &Attempt,
-        fault: Fault,
+        fault: FailureKind,
         stage: StageResults,
         now: Instant,
     ) -> StrictTally {
         let reference = stage.everywhere.since(self.counted).reference;
-        self.suspicion.record(true, reference, stage.remote_reference());
+        self.failure_score.record(true, reference, stage.remote_reference());
         self.last_fault = Some(fault);
         // A probation has to see each bad input that moves to another replica.
         let others = self.others(stage);
         match &mut self.probation {
             Some(probation) => probation.record_failure(attempt, fault, others, now),
-            None if self.suspicion.is_raised() => {
+            None if self.failure_score.is_raised() => {
                 self.probation = Some(Probation::new(fault, others, now));
             }
             None => {}
@@ -89,7 +97,7 @@ impl Flakiness {
 
     fn count(&mut self, result: Tally, stage: StageResults) -> StrictTally {
         let is_reference = self
-            .comparison
+            .membership
             .record(result, stage.everywhere.since(self.counted).all);
         let result = StrictTally {
             all: result,
@@ -101,11 +109,11 @@ impl Flakiness {
 
     /// `may_rest`: whether others can take the requests of the replica.
     pub(super) fn review(&mut self, stage: StageResults, may_rest: bool, now: Instant) {
-        if self.suspicion.is_cleared() {
-            self.contrast = Contrast::default();
+        if self.failure_score.is_cleared() {
+            self.failure_ratio = FailureRatio::default();
         } else {
             let reference = stage.everywhere.since(self.counted).reference;
-            self.contrast.update(self.counted.all, reference, now);
+            self.failure_ratio.update(self.counted.all, reference, now);
         }
         let others = self.others(stage);
         let Some(probation) = &mut self.probation else {
@@ -115,18 +123,18 @@ impl Flakiness {
         let is_refuted = probation.is_refuted(stage.has_other_offer);
         let has_recovered = match probation.ejection {
             Some(_) => is_refuted,
-            None => self.suspicion.is_cleared(),
+            None => self.failure_score.is_cleared(),
         };
         if has_recovered {
             self.clear();
         } else if is_refuted {
-            self.suspicion.lower();
+            self.failure_score.lower();
             self.probation = None;
         }
     }
 
     pub(super) fn clear(&mut self) {
-        self.suspicion.clear();
+        self.failure_score.clear();
         self.probation = None;
     }
 
@@ -135,10 +143,10 @@ impl Flakiness {
     }
 
     /// As in [`Diagnosis::flaky`](super::Diagnosis::flaky). An engine that refuses requests is only busy.
-    pub(super) fn notable_fault(&self) -> Option<Fault> {
+    pub(super) fn notable_fault(&self) -> Option<FailureKind> {
         let is_notable =
-            self.contrast.is_evident() || self.probation.as_ref().is_some_and(Probation::is_notable);
-        self.last_fault.filter(|&fault| is_notable && fault != REFUSAL)
+            self.failure_ratio.is_evident() || self.probation.as_ref().is_some_and(Probation::is_notable);
+        self.last_fault.filter(|&fault| is_notable && fault != FailureKind::REFUSAL)
     }
 
     pub(super) fn is_useful(&self) -> bool {

@@ -9,20 +9,20 @@ use tokio::time::Instant;
 const EXPIRED_SHARE: f64 = 0.02;
 /// Time for which replicas on probation help after an overload. Each attempt without them delays or loses some requests.
 const HELP_TIME: Duration = Duration::from_secs(30);
-/// The same while the others have no room for the whole load. It ends too, because small batches make a stage look busy.
+/// Replaces [`HELP_TIME`] while the others have no room for the whole load. It ends too, because small batches make a stage look busy.
 const LONG_HELP_TIME: Duration = Duration::from_secs(600);
 
 /// The settings that decide how many requests may wait for a stage.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct QueueLimits {
-    /// That of one queue.
+    /// The capacity of one queue.
     pub(crate) capacity: u32,
     pub(crate) timeout: Duration,
     pub(crate) batch_size: usize,
 }
 
 /// The state of the replicas of a stage on all nodes.
-pub(super) struct Replicas {
+pub(super) struct StageCapacity {
     /// Successful batches per second.
     pub(super) rate: f64,
     /// Possible batches per second of those that are not on probation. Zero if it is unknown.
@@ -33,8 +33,9 @@ pub(super) struct Replicas {
 
 #[derive(Default)]
 pub(super) struct Overloads {
+    /// The last overload.
     last: Option<Instant>,
-    /// The last one that a rest may have caused.
+    /// The last overload that a rest may have caused.
     last_on_probation: Option<Instant>,
 }
 
@@ -43,7 +44,7 @@ impl Overloads {
         &mut self,
         pressure: Pressure,
         limits: QueueLimits,
-        replicas: Replicas,
+        replicas: StageCapacity,
         now: Instant,
     ) {
         let loses_requests = pressure.expired > EXPIRED_SHARE * replicas.rate;
@@ -51,7 +52,7 @@ impl Overloads {
         let served_in_time =
             replicas.reliable_capacity * limits.batch_size as f64 * limits.timeout.as_secs_f64();
         let waits_long = served_in_time > 0.0 && pressure.queued > served_in_time / 2.0;
-        if loses_requests || is_half_full || waits_long && replicas.has_probation {
+        if loses_requests || is_half_full || (waits_long && replicas.has_probation) {
             self.last = Some(now);
             if replicas.has_probation {
                 self.last_on_probation = Some(now);
@@ -62,6 +63,6 @@ impl Overloads {
     /// `has_room`: whether the other replicas could carry the whole load.
     pub(super) fn needs_help(&self, has_room: bool, now: Instant) -> bool {
         let is_within = |start: Option<Instant>, time| start.is_some_and(|at| now < at + time);
-        is_within(self.last, HELP_TIME) || !has_room && is_within(self.last_on_probation, LONG_HELP_TIME)
+        is_within(self.last, HELP_TIME) || (!has_room && is_within(self.last_on_probation, LONG_HELP_TIME))
     }
 }

@@ -9,9 +9,11 @@ use mosec_dispatch::affinity;
 use mosec_types::peers::Tally;
 use tokio::time::Instant;
 
-use super::doubt::{EJECTION_CHANCE, MIN_TRIALS};
-use super::suspicion::{Counts, MARGIN};
-use super::{Access, Attempt, Ejection, Fault, REFUSAL, TRIAL_GAP};
+use super::TRIAL_GAP;
+use super::attempt::{Access, Attempt, FailureKind};
+use super::ejection::{EJECTION_CHANCE, Ejection, MIN_TRIALS};
+use super::failure_score::MARGIN;
+use super::weighted_counts::WeightedCounts;
 
 /// Results of the others in the first rest. The number doubles with each rest, up to [`TRIAL_GAP`].
 const FIRST_GAP: u32 = 16;
@@ -46,31 +48,35 @@ pub(super) struct Others {
 pub(super) struct Probation {
     /// The start of the probation, the ejection or the last restart.
     since: Instant,
-    own: Counts,
-    others: Counts,
+    /// The results of this replica during the probation.
+    own: WeightedCounts,
+    /// The results of all other replicas in the same time.
+    others: WeightedCounts,
     /// The part of other nodes in `others`.
-    other_nodes: Counts,
+    other_nodes: WeightedCounts,
     /// The results of the others that are counted.
     seen: Others,
-    rest: Option<Rest>,
-    /// The number of completed rests, and of those that are evidence.
+    rest: Option<RestPeriod>,
+    /// The number of completed rests.
     rests: u32,
+    /// The number of completed rests in which the replica has failed no request. Only these are evidence.
     clean_rests: u32,
     /// The end of the last rest.
     opened: Instant,
-    /// The time before the completed rests, and in them.
+    /// The total time between the completed rests.
     open_time: Duration,
+    /// The total time in the completed rests.
     rest_time: Duration,
     /// Whether a failed request had an affinity key.
     has_keys: bool,
-    fault: Fault,
+    fault: FailureKind,
     last_success: Instant,
     /// The further successes in a row that end an ejection.
     missing_successes: u32,
     pub(super) ejection: Option<Ejection>,
 }
 
-struct Rest {
+struct RestPeriod {
     start: Instant,
     /// The further results of the others that end it.
     missing_results: u32,
@@ -81,11 +87,11 @@ struct Rest {
 }
 
 impl Probation {
-    pub(super) fn new(fault: Fault, others: Others, now: Instant) -> Self {
+    pub(super) fn new(fault: FailureKind, others: Others, now: Instant) -> Self {
         Self {
             since: now,
-            own: Counts::default(),
-            others: Counts::default(),
+            own: WeightedCounts::default(),
+            others: WeightedCounts::default(),
             seen: others,
             rest: None,
             rests: 0,
@@ -94,7 +100,7 @@ impl Probation {
             open_time: Duration::ZERO,
             rest_time: Duration::ZERO,
             has_keys: false,
-            other_nodes: Counts::default(),
+            other_nodes: WeightedCounts::default(),
             fault,
             last_success: now,
             missing_successes: 0,
@@ -108,7 +114,7 @@ impl Probation {
         self.missing_successes = self.missing_successes.saturating_sub(1);
     }
 
-    pub(super) fn record_failure(&mut self, attempt: &Attempt, fault: Fault, others: Others, now: Instant) {
+    pub(super) fn record_failure(&mut self, attempt: &Attempt, fault: FailureKind, others: Others, now: Instant) {
         self.count_others(others, now);
         self.own.total += 1.0;
         self.own.failures += 1.0;
@@ -131,7 +137,7 @@ impl Probation {
             // The request was already on its way.
             Some(rest) => rest.missing_results = rest.missing_results.saturating_add(gap),
             None => {
-                self.rest = Some(Rest {
+                self.rest = Some(RestPeriod {
                     start: now,
                     missing_results: gap,
                     last_result: now,
@@ -141,9 +147,10 @@ impl Probation {
         }
     }
 
+    /// Returns the number of results of the others for which the next rest lasts.
     fn gap(&self) -> u32 {
         // A healthy replica needs many results to show that it is like the others, so rests only grow with the evidence.
-        let evidence = self.surprise(1.0) as u32;
+        let evidence = self.evidence_against(1.0) as u32;
         let doublings = self.rests.min(evidence).min(MAX_DOUBLINGS);
         (FIRST_GAP << doublings).min(TRIAL_GAP)
     }
@@ -155,9 +162,9 @@ impl Probation {
             .add(others.on_other_nodes.since(self.seen.on_other_nodes));
         self.seen = others;
         // If the others refuse requests too, the stage needs whatever room this replica has.
-        let is_busy = matches!(self.fault, REFUSAL | Fault::Status(503));
+        let is_busy = matches!(self.fault, FailureKind::REFUSAL | FailureKind::Status(503));
         let weight = if is_busy { self.gap() } else { 1 };
-        if let Some(rest) = self.rest.as_mut().filter(|_| new.total() > 0) {
+        if new.total() > 0 && let Some(rest) = &mut self.rest {
             let results = new.successes.saturating_add(new.failures.saturating_mul(weight));
             rest.missing_results = rest.missing_results.saturating_sub(results);
             rest.last_result = now;
@@ -177,20 +184,22 @@ impl Probation {
             self.clean_rests = self.clean_rests.saturating_add(rest.is_clean.into());
             self.open_time += rest.start - self.opened;
             self.rest_time += now - rest.start;
-            (self.rest, self.opened) = (None, now);
+            self.rest = None;
+self.opened = now;
             if self.ejection.is_some() {
                 self.own.scale(KEPT);
                 self.others.scale(KEPT);
                 self.other_nodes.scale(KEPT);
             } else if self.is_proven(now) {
                 let fault = self.fault;
-                (self.ejection, self.since) = (Some(Ejection { fault, restarts: 0 }), now);
+                self.ejection = Some(Ejection { fault, restarts: 0 });
+self.since = now;
             }
         }
     }
 
     /// Returns this replica's share of its own failures and those of `others`, if it failed `ratio` times as often as they do.
-    fn expected_share(&self, others: Counts, ratio: f64) -> f64 {
+    fn expected_share(&self, others: WeightedCounts, ratio: f64) -> f64 {
         // Two results are added, because a replica without any has not shown that it is worse.
         let own = self.own.total + 2.0;
         let of_results = ratio * own / (own + others.total);
@@ -202,7 +211,7 @@ impl Probation {
     }
 
     fn is_proven(&self, now: Instant) -> bool {
-        let is_only_busy = self.fault == REFUSAL && now < self.last_success + MAX_BUSY_TIME;
+        let is_only_busy = self.fault == FailureKind::REFUSAL && now < self.last_success + MAX_BUSY_TIME;
         if is_only_busy || self.clean_rests < MIN_TRIALS || now < self.since + MIN_TIME {
             return false;
         }
@@ -212,11 +221,11 @@ impl Probation {
     /// Returns whether a replica that fails `ratio` times as often as the others would have these results with less than this `chance`.
     fn is_unlikely(&self, ratio: f64, chance: f64) -> bool {
         // The failures before and in one rest may have one cause, so they count once.
-        self.surprise(ratio) * f64::from(self.clean_rests) / self.own.failures > -chance.ln()
+        self.evidence_against(ratio) * f64::from(self.clean_rests) / self.own.failures > -chance.ln()
     }
 
-    /// Returns the negative logarithm of that chance, if all failures are independent.
-    fn surprise(&self, ratio: f64) -> f64 {
+    /// Returns the negative logarithm of the chance in [`Self::is_unlikely`], if all failures are independent.
+    fn evidence_against(&self, ratio: f64) -> f64 {
         let (own, others) = (self.own.failures, self.others.failures);
         let (share, expected) = (own / (own + others), self.expected_share(self.others, ratio));
         if own == 0.0 || share <= expected {
@@ -233,11 +242,11 @@ impl Probation {
         // All replicas of this node may fail for one cause, and would end each other's probations.
         let is_like_other_nodes = !has_other_nodes || self.fails_like(self.other_nodes);
         let has_recovered = self.ejection.is_some() && self.missing_successes == 0;
-        self.fails_like(self.others) && is_like_other_nodes || has_recovered
+        (self.fails_like(self.others) && is_like_other_nodes) || has_recovered
     }
 
-    fn fails_like(&self, others: Counts) -> bool {
-        // One failure is added for the suspicion.
+    fn fails_like(&self, others: WeightedCounts) -> bool {
+        // One failure is added for those that have begun the probation.
         let own = self.own.failures + 1.0;
         others.failures >= 2.0 && own / (own + others.failures) <= self.expected_share(others, MARGIN)
     }
@@ -255,7 +264,7 @@ impl Probation {
     /// Returns whether an overloaded stage gives more answers with the replica than without it.
     pub(super) fn is_useful(&self) -> bool {
         // Timeouts and crashes delay other requests, so they may be the cause of the overload.
-        self.own.share() < 0.5 && !matches!(self.fault, Fault::Timeout | Fault::Crash)
+        self.own.share() < 0.5 && !matches!(self.fault, FailureKind::Timeout | FailureKind::Crash)
     }
 
     /// Returns the access of a replica that steps aside, and when it may change without a result.

@@ -42,7 +42,7 @@ impl Pool {
     pub(super) fn record_attempt(&self, replica: ReplicaId, attempt: Attempt, now: Instant) {
         let needs_review = self.health.outliers.lock().record(replica, attempt, now);
         if needs_review {
-            self.apply_standings(&self.state.lock());
+            self.apply_reviews(&self.state.lock());
         }
     }
 
@@ -68,14 +68,14 @@ impl Pool {
             .lock()
             .divert_repeat(worker.replica, repeat, Instant::now());
         if is_diverted {
-            self.apply_standings(state);
+            self.apply_reviews(state);
         }
         worker.access() == Access::Closed
     }
 
     pub(super) fn begin_trial(&self, replica: ReplicaId, state: &State) {
         self.health.outliers.lock().set_trial(replica, true);
-        self.apply_standings(state);
+        self.apply_reviews(state);
     }
 
     pub(super) fn end_trial(&self, replica: ReplicaId) {
@@ -126,7 +126,7 @@ impl Pool {
                     // The worker may have had a batch when its trial became due.
                     self.publish_window_of(&state);
                 }
-                (self.apply_standings(&state), state.is_closed())
+                (self.apply_reviews(&state), state.is_closed())
             };
             if is_closed {
                 self.return_queue_if(State::is_closed);
@@ -146,10 +146,10 @@ impl Pool {
     }
 
     /// Sets the access of each ready worker. Returns when the next rest ends.
-    pub(super) fn apply_standings(&self, state: &State) -> Option<Instant> {
+    pub(super) fn apply_reviews(&self, state: &State) -> Option<Instant> {
         let ready = Vec::from_iter(state.ready.iter().map(|it| (it.replica, it.parallel_batches())));
         let mut outliers = self.health.outliers.lock();
-        let standings = outliers.review(&ready, Instant::now());
+        let reviews = outliers.review(&ready, Instant::now());
         let ejected = outliers.ejected();
         if outliers.take_urgency(Instant::now()) {
             self.health.needs_report.notify_one();
@@ -162,13 +162,13 @@ impl Pool {
             .and_then(|stage| stage.engine.as_ref());
         let has_pins = engine.is_some_and(|engine| engine.sticky_responses);
         let mut has_changed = false;
-        for (worker, standing) in state.ready.iter().zip(&standings) {
-            has_changed |= worker.set_access(match standing.access {
+        for (worker, review) in state.ready.iter().zip(&reviews) {
+            has_changed |= worker.set_access(match review.access {
                 // No other replica has the stored responses.
-                Access::Closed if has_pins && standing.diagnosis.ejection.is_none() => Access::LastChoice,
+                Access::Closed if has_pins && review.diagnosis.ejection.is_none() => Access::LastChoice,
                 access => access,
             });
-            let new = standing.diagnosis;
+            let new = review.diagnosis;
             worker
                 .diagnosis
                 .send_if_modified(|old| std::mem::replace(old, new) != new);
@@ -177,7 +177,7 @@ impl Pool {
             self.publish_window_of(state);
             self.review_soon();
         }
-        standings.iter().filter_map(|it| it.until).min()
+        reviews.iter().filter_map(|it| it.until).min()
     }
 }
 

@@ -20,7 +20,7 @@ impl Worker {
 }
 
 impl State {
-    /// Returns the workers for which requests may wait: those that are neither in doubt nor stuck.
+    /// Returns the workers for which requests may wait: those that are neither in quarantine nor stuck.
     fn homes(&self) -> Vec<Arc<Worker>> {
         let homes = self
             .open_workers()

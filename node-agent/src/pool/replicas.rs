@@ -33,7 +33,7 @@ impl Pool {
             }
             state.starting.remove(&worker.replica);
             state.ready.push(worker);
-            self.apply_standings(&state);
+            self.apply_reviews(&state);
         }
         self.publish_window();
         self.send_queue();
@@ -45,7 +45,7 @@ impl Pool {
             let mut state = self.state.lock();
             state.ready.retain(|other| !Arc::ptr_eq(other, worker));
             state.leaving.retain(|other| !Arc::ptr_eq(other, worker));
-            self.apply_standings(&state);
+            self.apply_reviews(&state);
         }
         self.publish_window();
         if let Some(&owner) = worker.owner.get() {

@@ -39,7 +39,7 @@ impl Pool {
                 .position(|it| it.replica == replica && it.may_have_session())?;
             let worker = state.ready.remove(index);
             state.leaving.push(worker.clone());
-            self.apply_standings(&state);
+            self.apply_reviews(&state);
             worker
         };
         *worker.leaving_since.lock() = Some(Instant::now());
@@ -58,7 +58,7 @@ impl Pool {
             };
             state.leaving.remove(index);
             state.ready.push(worker.clone());
-            self.apply_standings(&state);
+            self.apply_reviews(&state);
         }
         *worker.leaving_since.lock() = None;
         self.publish_window();

@@ -29,7 +29,7 @@ impl Dispatcher {
     /// Reports the requests that are left after all possible batches were formed.
     pub(super) fn report_demands(&self, state: &mut State, actions: &mut DeferredActions, now: Instant) {
         if state.queue.is_empty() {
-            state.targets.end_doubts();
+            state.targets.stop_asking_first();
         }
         let limits = self.config.limits;
         let view = state.queue.view(limits, state.batch_time.mean());

@@ -2,7 +2,7 @@
 
 use super::recent::StageWork;
 
-/// The replicas of a stage that are not in doubt: those of one node in its heartbeat, and those of all other nodes in the
+/// The replicas of a stage that are not in quarantine: those of one node in its heartbeat, and those of all other nodes in the
 /// response.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub struct Peers {

@@ -10,7 +10,7 @@ use mosec_types::Revision;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::blame::Fault;
+use super::blame::ErrorScope;
 use super::retry::{self, Decision};
 use super::send::{Repeat, send};
 use crate::http::reply::{Failure, Reply};
@@ -44,7 +44,7 @@ pub(super) enum Evidence {
     Success(Revision),
     Failure {
         revision: Revision,
-        fault: Fault,
+        fault: ErrorScope,
         /// The earlier attempts, if this one has ended with a crash.
         crashes: u32,
     },

@@ -1,4 +1,4 @@
-//! The task that runs the jobs of one queue. It carries out the plans of [`Pace`] and [`Blame`].
+//! The task that runs the jobs of one queue. It carries out the plans of [`Pace`] and [`JobBlame`].
 
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::attempt::{self, End, Evidence, RETRY_PAUSE};
-use super::blame::{Blame, Clients, Fault, Load, Record, Run};
+use super::blame::{JobBlame, Clients, ErrorScope, RouteLoad, Suspect, JobRun};
 use super::capacity;
 use super::pace::{Capacity, Counts, Held, Pace};
 use super::send::Repeat;
@@ -54,7 +54,7 @@ pub(super) struct Figures {
 struct Started {
     claim: Claim,
     /// Set for a repeat.
-    record: Option<Record>,
+    record: Option<Suspect>,
     at: Instant,
     has_batch_succeeded: bool,
 }
@@ -65,7 +65,7 @@ pub(super) struct Lane {
     metrics: Arc<JobMetrics>,
     figures: Arc<Figures>,
     pace: Pace,
-    blame: Blame<Claim>,
+    blame: JobBlame<Claim>,
     /// Claimed jobs that have not started, with the time of their claim.
     singles: VecDeque<(Claim, Instant)>,
     lines: VecDeque<(Claim, Instant)>,
@@ -96,7 +96,7 @@ impl Lane {
             metrics,
             figures,
             pace: Pace::default(),
-            blame: Blame::new(),
+            blame: JobBlame::new(),
             singles: VecDeque::new(),
             lines: VecDeque::new(),
             running: Counts::default(),
@@ -135,7 +135,10 @@ impl Lane {
                 Some(ended) = self.attempts.join_next() => ended.into_iter().for_each(|it| self.handle_end(it)),
                 Some(claimed) = self.claims.join_next() => claimed.into_iter().for_each(|it| self.handle_claims(it)),
                 Some(bytes) = self.writes.join_next() => self.handle_write(bytes.unwrap_or(0)),
-                () = wake.notified() => (self.may_have_work, self.woken_at) = (true, Instant::now()),
+                () = wake.notified() => {
+                    self.may_have_work = true;
+                    self.woken_at = Instant::now();
+                }
                 () = sleep(CHECK_INTERVAL), if is_waiting => {}
                 () = stop.cancelled(), if !is_stopping => {}
             }
@@ -166,10 +169,10 @@ impl Lane {
 
     fn capacity(&mut self, now: Instant) -> Option<Capacity> {
         let router = &self.common.shared.router;
-        let route = self
-            .queue
-            .route(&router.routes.load())
-            .filter(|_| now >= self.paused_until)?;
+        if now < self.paused_until {
+            return None;
+        }
+        let route = self.queue.route(&router.routes.load())?;
         self.pace
             .record_responses(route.metrics.responses_to_clients(), now);
         self.pace.record_round_trip(self.common.store.round_trip());
@@ -199,12 +202,12 @@ impl Lane {
         let has_memory = self.bytes as u64 <= self.common.shared.config.max_body_bytes / 4;
         if plan.claim > 0 && has_memory && self.claims.is_empty() && std::mem::take(&mut self.may_have_work) {
             let (store, name) = (self.common.store.clone(), self.queue.name());
-            // The store counts the suspects of all gateways as running, but they must not keep out their witnesses.
+            // The store counts the suspects of all gateways as running, but they must not keep out the jobs whose success they wait for.
             let suspects = self.blame.waiting();
-            let limit = plan
-                .max_claimed
-                .filter(|_| suspects == 0 || capacity.parallel.is_some());
-            let max_claimed = limit.map_or(usize::MAX, |limit| limit + suspects);
+            let max_claimed = match plan.max_claimed {
+                Some(limit) if suspects == 0 || capacity.parallel.is_some() => limit + suspects,
+                _ => usize::MAX,
+            };
             let paused = self
                 .blame
                 .paused_batches(capacity.slots, |it| it.batch.as_deref());
@@ -219,7 +222,7 @@ impl Lane {
 
     fn start_repeats(&mut self, capacity: &Capacity, now: Instant) {
         let route = self.queue.route(&self.common.shared.router.routes.load());
-        let load = Load {
+        let load = RouteLoad {
             running: self.running.total(),
             max_running: self.pace.limit_for_repeats(capacity, self.running.total(), now),
             clients: route.as_ref().map_or_else(Clients::default, |it| {
@@ -242,7 +245,7 @@ impl Lane {
         }
     }
 
-    fn start(&mut self, claim: Claim, record: Option<Record>, at: Instant) {
+    fn start(&mut self, claim: Claim, record: Option<Suspect>, at: Instant) {
         *self.running_like(&claim) += 1;
         let common = self.common.clone();
         let repeat = record.map(|record| Repeat {
@@ -306,7 +309,7 @@ impl Lane {
         | End::Finished(
             _,
             Evidence::Failure {
-                fault: Fault::DeadEngine,
+                fault: ErrorScope::DeadEngine,
                 ..
             },
         ) = end
@@ -329,11 +332,11 @@ impl Lane {
     }
 
     /// Returns the record of a job that stays here as a suspect.
-    fn judge(&mut self, job: &Started, end: &End) -> Option<Record> {
+    fn judge(&mut self, job: &Started, end: &End) -> Option<Suspect> {
         if let Some(record) = &job.record {
             self.blame.end_repeat(record);
         }
-        let run = |revision| Run {
+        let run = |revision| JobRun {
             started: job.at,
             revision,
             batch: job.claim.batch.as_deref(),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use mosec_jobs::Retry;
 use mosec_types::{ErrorCode, StageSpec};
 
-use super::blame::Fault;
+use super::blame::ErrorScope;
 use crate::http::reply::Failure;
 
 /// The pauses double, so an attempt outlasts an overload of half a minute.
@@ -58,10 +58,10 @@ pub(super) fn fault<'a>(
     status: u16,
     failure: Option<Failure>,
     mut stages: impl Iterator<Item = &'a StageSpec>,
-) -> Option<Fault> {
+) -> Option<ErrorScope> {
     let may_stop_replica = match failure {
-        Some(Failure::DeadEngine) => return Some(Fault::DeadEngine),
-        Some(Failure::SharedStep) => return Some(Fault::Spreading),
+        Some(Failure::DeadEngine) => return Some(ErrorScope::DeadEngine),
+        Some(Failure::SharedStep) => return Some(ErrorScope::Spreading),
         // The job has already waited for the end of the overload.
         Some(Failure::Error {
             code: ErrorCode::QueueFull | ErrorCode::BodyMemory | ErrorCode::DiskFull,
@@ -74,9 +74,9 @@ pub(super) fn fault<'a>(
     // Agents give a repeat a batch of its own, but not a replica.
     let spreads = may_stop_replica && stages.any(|it| it.max_concurrency > Some(1));
     Some(if spreads {
-        Fault::Spreading
+        ErrorScope::Spreading
     } else {
-        Fault::Contained
+        ErrorScope::Contained
     })
 }
 

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const MIXED: Verdict = Verdict::Mixed(Fault::Status(500));
+const MIXED: ResultKind = ResultKind::Mixed(FailureKind::Status(500));
 const LIMITS: QueueLimits = QueueLimits {
     capacity: 1024,
     timeout: Duration::from_secs(3),
@@ -20,18 +20,18 @@ fn ejection(stage: &Stage) -> Option<Ejection> {
     stage.nodes[0].outliers.replicas[&ReplicaId(0)].ejection()
 }
 
-fn verdict_if(is_bad: bool, verdict: Verdict) -> Verdict {
-    if is_bad { verdict } else { Verdict::Success }
+fn result_if(is_bad: bool, result_kind: ResultKind) -> ResultKind {
+    if is_bad { result_kind } else { ResultKind::Success }
 }
 
 /// Prints the worst figures of all seeds with `--nocapture`.
 #[test]
 fn a_flaky_replica_is_avoided_and_named_until_it_recovers() {
-    for (verdict, rate) in [(FAILURE, 0.1), (FAILURE, 0.3), (FAILURE, 0.6), (MIXED, 0.3)] {
+    for (result_kind, rate) in [(FAILURE, 0.1), (FAILURE, 0.3), (FAILURE, 0.6), (MIXED, 0.3)] {
         let (mut worst_share, mut latest) = (0.0_f64, 0_usize);
         for seed in 0..SEEDS {
             let (mut stage, mut rng) = three(seed);
-            let mut respond = |replica| verdict_if(replica == 0 && rng.random_bool(rate), verdict);
+            let mut respond = |replica| result_if(replica == 0 && rng.random_bool(rate), result_kind);
             stage.run(4, &mut respond);
             let runs = [(); 30].map(|()| stage.run(1, &mut respond));
             let requests: u32 = runs.iter().flat_map(|it| it.requests).sum();
@@ -42,18 +42,18 @@ fn a_flaky_replica_is_avoided_and_named_until_it_recovers() {
             assert!(runs.iter().all(|it| it.was_ejected[1..] == [false; 3]));
 
             stage.prefers_first = false;
-            stage.run(20, |_| Verdict::Success);
-            let run = stage.run(4, |_| Verdict::Success);
+            stage.run(20, |_| ResultKind::Success);
+            let run = stage.run(4, |_| ResultKind::Success);
             assert!(
                 !run.was_ejected[0] && !run.was_flaky[0] && run.share(run.requests[0]) > 0.2,
                 "{run:?}"
             );
         }
         println!(
-            "{verdict:?} at {rate}: {:.2} % fail, named within {latest} s",
+            "{result_kind:?} at {rate}: {:.2} % fail, named within {latest} s",
             100.0 * worst_share
         );
-        assert!(worst_share < 0.02, "{verdict:?} at {rate}");
+        assert!(worst_share < 0.02, "{result_kind:?} at {rate}");
     }
 }
 
@@ -182,13 +182,13 @@ fn bad_inputs_that_follow_one_replica_do_not_eject_it() {
     let (mut outliers, mut now) = (Outliers::default(), Instant::now());
     for number in 0..10_000_usize {
         now += Duration::from_millis(10);
-        let standings = outliers.review(&all, now);
+        let reviews = outliers.review(&all, now);
         let mut choices = (0..3).map(|step| (number + step) % 3);
         let index = choices
-            .find(|&it| standings[it].access != Access::Closed)
+            .find(|&it| reviews[it].access != Access::Closed)
             .unwrap();
-        let verdict = verdict_if(number % 3 == 0, MIXED);
-        outliers.record(all[index].0, attempt(verdict, standings[index].access, 0), now);
+        let result_kind = result_if(number % 3 == 0, MIXED);
+        outliers.record(all[index].0, attempt(result_kind, reviews[index].access, 0), now);
         assert_eq!(outliers.ejected(), 0);
     }
 }
@@ -220,7 +220,7 @@ fn an_overloaded_stage_uses_a_replica_that_mostly_succeeds() {
         (0.9, expiring, false),
     ] {
         let (mut stage, mut rng) = three(1);
-        let mut respond = |replica| verdict_if(replica == 0 && rng.random_bool(rate), MIXED);
+        let mut respond = |replica| result_if(replica == 0 && rng.random_bool(rate), MIXED);
         assert!(stage.run(30, &mut respond).was_ejected[0]);
         stage.nodes[0]
             .outliers
@@ -291,7 +291,7 @@ fn bad_inputs_that_begin_suddenly_leave_two_replicas_in_use_and_unnamed() {
             let mut stage = Stage::with_layout(seed, 2, 1 + seed as usize / 4 % 2);
             stage.prefers_first = false;
             let mut rng = StdRng::seed_from_u64(!seed);
-            stage.run(20, |_| Verdict::Success);
+            stage.run(20, |_| ResultKind::Success);
             let run = stage.run(60, |_| fails_if(rng.random_bool(rate)));
             assert_eq!([run.was_ejected, run.was_flaky], [[false; 4]; 2], "{rate}");
             assert!(
@@ -307,7 +307,7 @@ fn an_engine_that_refuses_is_avoided_and_named_only_after_a_minute_without_a_suc
     for rate in [0.5, 1.0] {
         for seed in 0..SEEDS / 2 {
             let (mut stage, mut rng) = three(seed);
-            let mut respond = |replica| verdict_if(replica == 0 && rng.random_bool(rate), Verdict::Refusal);
+            let mut respond = |replica| result_if(replica == 0 && rng.random_bool(rate), ResultKind::Refusal);
             stage.run(4, &mut respond);
             let run = stage.run(50, &mut respond);
             assert!(
@@ -327,7 +327,7 @@ fn if_all_engines_refuse_all_keep_their_requests() {
             let (mut stage, mut rng) = three(seed);
             stage.prefers_first = false;
             let run = stage.run(70, |replica| {
-                verdict_if(rng.random_bool(rates[replica]), Verdict::Refusal)
+                result_if(rng.random_bool(rates[replica]), ResultKind::Refusal)
             });
             assert_eq!(run.was_ejected, [false; 4]);
             assert!(
@@ -344,8 +344,8 @@ fn each_failure_of_a_replica_with_many_connections_lengthens_its_rest() {
     let (mut requests, mut failures) = (0_u32, 0);
     for _ in 0..1000 {
         now += Duration::from_millis(100);
-        let standings = outliers.review(&PAIR, now);
-        for (index, Standing { access, .. }) in standings.into_iter().enumerate() {
+        let reviews = outliers.review(&PAIR, now);
+        for (index, Review { access, .. }) in reviews.into_iter().enumerate() {
             let count = match access {
                 Access::Trial => 1,
                 Access::Full | Access::LastChoice => 32,
@@ -369,7 +369,7 @@ fn a_replica_does_not_rest_for_nodes_whose_results_are_unknown() {
         let (mut outliers, now) = (Outliers::default(), Instant::now());
         outliers.review(&PAIR[..1], now);
         for _ in 0..4 {
-            outliers.record(PAIR[0].0, attempt(Verdict::Refusal, Access::Full, 0), now);
+            outliers.record(PAIR[0].0, attempt(ResultKind::Refusal, Access::Full, 0), now);
         }
         let peers = Peers {
             tally: Tally::SUCCESS,
@@ -407,12 +407,12 @@ fn nodes_whose_results_are_unknown_do_not_make_bad_inputs_look_unusual() {
             if number % 100 == 0 {
                 outliers.set_peers(peers, now);
             }
-            let standings = outliers.review(&PAIR, now);
-            let is_closed = standings[number % 2].access == Access::Closed;
+            let reviews = outliers.review(&PAIR, now);
+            let is_closed = reviews[number % 2].access == Access::Closed;
             rests += u32::from(is_closed);
             let index = (number + usize::from(is_closed)) % 2;
-            let verdict = verdict_if(rng.random_bool(0.2), MIXED);
-            outliers.record(PAIR[index].0, attempt(verdict, standings[index].access, 0), now);
+            let result_kind = result_if(rng.random_bool(0.2), MIXED);
+            outliers.record(PAIR[index].0, attempt(result_kind, reviews[index].access, 0), now);
         }
         rests
     });

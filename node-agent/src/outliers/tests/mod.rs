@@ -2,7 +2,13 @@
 
 mod flaky;
 mod repeats;
+mod scenarios;
 
+use std::time::Duration;
+
+use mosec_dispatch::AffinityKey;
+use mosec_types::RequestId;
+use mosec_types::peers::Peers;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -10,7 +16,7 @@ use super::*;
 
 const SEEDS: u64 = 24;
 const SECOND: Duration = Duration::from_secs(1);
-const FAILURE: Verdict = Verdict::Failure(Fault::Status(500));
+const FAILURE: ResultKind = ResultKind::Failure(FailureKind::Status(500));
 
 /// Up to four replicas, by default on one, two or four nodes. Their requests end at once, but report a duration.
 struct Stage {
@@ -79,11 +85,11 @@ impl Stage {
             times: [Duration::from_millis(5); 4],
             has_leader: true,
         };
-        stage.run(2, |_| Verdict::Success);
+        stage.run(2, |_| ResultKind::Success);
         stage
     }
 
-    fn run(&mut self, seconds: u32, mut respond: impl FnMut(usize) -> Verdict) -> Run {
+    fn run(&mut self, seconds: u32, mut respond: impl FnMut(usize) -> ResultKind) -> Run {
         let (mut run, end) = (Run::default(), self.now + SECOND * seconds);
         while self.now < end {
             self.now += SECOND.mul_f64(-self.rng.random::<f64>().ln() / self.rate);
@@ -92,11 +98,11 @@ impl Stage {
             let replica = node.ready[position].0;
             node.ready[position..].rotate_left(1);
             let index = replica.0 as usize;
-            let verdict = respond(index);
+            let result_kind = respond(index);
             run.requests[index] += 1;
-            run.failures += u32::from(verdict != Verdict::Success);
+            run.failures += u32::from(result_kind != ResultKind::Success);
             let attempt = Attempt {
-                verdict,
+                result_kind,
                 access,
                 time: self.times[index],
                 affinity: self.affinity,
@@ -110,12 +116,12 @@ impl Stage {
     fn pick(&mut self, run: &mut Run) -> (usize, usize, Access) {
         let mut open = Vec::new();
         for (index, node) in self.nodes.iter_mut().enumerate() {
-            let standings = node.outliers.review(&node.ready, self.now);
-            for ((replica, _), standing) in node.ready.iter().zip(&standings) {
-                run.was_ejected[replica.0 as usize] |= standing.diagnosis.ejection.is_some();
-                run.was_flaky[replica.0 as usize] |= standing.diagnosis.flaky.is_some();
+            let reviews = node.outliers.review(&node.ready, self.now);
+            for ((replica, _), review) in node.ready.iter().zip(&reviews) {
+                run.was_ejected[replica.0 as usize] |= review.diagnosis.ejection.is_some();
+                run.was_flaky[replica.0 as usize] |= review.diagnosis.flaky.is_some();
             }
-            let (access, position) = standings.iter().map(|it| it.access).zip(0..).min().unwrap();
+            let (access, position) = reviews.iter().map(|it| it.access).zip(0..).min().unwrap();
             open.extend((access != Access::Closed).then_some((index, position, access)));
         }
         assert!(!open.is_empty(), "the stage is empty");
@@ -159,8 +165,8 @@ impl Stage {
     }
 }
 
-fn fails_if(is_bad: bool) -> Verdict {
-    if is_bad { FAILURE } else { Verdict::Success }
+fn fails_if(is_bad: bool) -> ResultKind {
+    if is_bad { FAILURE } else { ResultKind::Success }
 }
 
 #[test]
@@ -168,11 +174,11 @@ fn a_recovered_replica_returns_sooner_if_the_others_are_busy() {
     for seed in 0..SEEDS {
         let mut stage = Stage::new(seed);
         (stage.rate, stage.times, stage.prefers_first) = (3.0, [SECOND; 4], false);
-        stage.run(60, |_| Verdict::Success);
+        stage.run(60, |_| ResultKind::Success);
         assert!(stage.run(60, |replica| fails_if(replica == 0)).was_ejected[0]);
         let run = stage.run(300, |replica| fails_if(replica == 0));
         assert!(run.share(run.failures) < 0.02, "{run:?}");
-        assert!(stage.run(40, |_| Verdict::Success).requests[0] > 0);
+        assert!(stage.run(40, |_| ResultKind::Success).requests[0] > 0);
     }
 }
 
@@ -189,7 +195,7 @@ fn broken_replicas_are_ejected_and_restarted_until_they_recover() {
         let ejection = stage.nodes[0].outliers.replicas[&ReplicaId(0)].ejection();
         assert!(matches!(ejection.unwrap().restarts, 1..=3), "{ejection:?}");
         stage.prefers_first = false;
-        stage.run(4 + 260 / stage.rate as u32, |_| Verdict::Success);
+        stage.run(4 + 260 / stage.rate as u32, |_| ResultKind::Success);
         assert!(stage.nodes.iter().all(|node| node.outliers.ejected() == 0));
     }
 }
@@ -202,7 +208,7 @@ fn a_preferred_node_that_breaks_does_not_wait_for_its_next_heartbeat() {
             let mut stage = Stage::new(seed * 3);
             (stage.rate, stage.prefers_first) = (100.0, false);
             stage.times = [1, factor, factor, factor].map(Duration::from_millis);
-            stage.run(5, |_| Verdict::Success);
+            stage.run(5, |_| ResultKind::Success);
             stage.prefers_first = true;
             let run = stage.run(4, |replica| fails_if(replica == 0));
             assert!(run.failures <= most, "{factor} {run:?}");
@@ -212,9 +218,9 @@ fn a_preferred_node_that_breaks_does_not_wait_for_its_next_heartbeat() {
 
 #[test]
 fn reports_are_not_urgent_while_all_work_or_all_keep_failing() {
-    for verdict in [Verdict::Success, FAILURE] {
+    for result_kind in [ResultKind::Success, FAILURE] {
         let mut stage = Stage::new(3);
-        stage.run(10, |_| verdict);
+        stage.run(10, |_| result_kind);
         let outliers = &mut stage.nodes[0].outliers;
         outliers.report(stage.now);
         assert!(!outliers.take_urgency(stage.now + SECOND));
@@ -302,8 +308,8 @@ fn a_slow_replica_works_only_if_the_others_are_not_enough() {
             (0.3, 2, true),
         ] {
             stage.times = [factor, 1, 1, 1].map(|factor| SECOND.mul_f64(3.0 * load / stage.rate) * factor);
-            stage.run(10, |_| Verdict::Success);
-            let run = stage.run(5, |_| Verdict::Success);
+            stage.run(10, |_| ResultKind::Success);
+            let run = stage.run(5, |_| ResultKind::Success);
             let is_spare = stage.nodes[0].outliers.replicas[&ReplicaId(0)].is_spare;
             assert_ne!(is_spare, is_used, "{load} {factor}");
             assert!(is_used || run.share(run.requests[0]) < 0.02, "{run:?}");
@@ -314,9 +320,9 @@ fn a_slow_replica_works_only_if_the_others_are_not_enough() {
 
 const PAIR: [(ReplicaId, u32); 2] = [(ReplicaId(0), 1), (ReplicaId(1), 1)];
 
-fn attempt(verdict: Verdict, access: Access, key: u32) -> Attempt {
+fn attempt(result_kind: ResultKind, access: Access, key: u32) -> Attempt {
     Attempt {
-        verdict,
+        result_kind,
         access,
         time: Duration::ZERO,
         affinity: Some(mosec_dispatch::affinity::key_of(&key.to_le_bytes())),
@@ -334,7 +340,7 @@ fn failed_trials_eject_a_worker_only_if_their_keys_differ_or_work_elsewhere() {
             if access <= Access::Full {
                 outliers.record(PAIR[0].0, attempt(FAILURE, access, number % keys), now);
             }
-            outliers.record(PAIR[1].0, attempt(Verdict::Success, Access::Full, good), now);
+            outliers.record(PAIR[1].0, attempt(ResultKind::Success, Access::Full, good), now);
         }
         assert_eq!(outliers.ejected(), expected, "{keys} keys, and {good}");
     }
@@ -342,7 +348,7 @@ fn failed_trials_eject_a_worker_only_if_their_keys_differ_or_work_elsewhere() {
 
 #[test]
 fn one_key_ejects_the_only_worker_of_a_node_unless_it_fails_elsewhere_too() {
-    for (elsewhere, expected) in [(Verdict::Success, 1), (FAILURE, 0)] {
+    for (elsewhere, expected) in [(ResultKind::Success, 1), (FAILURE, 0)] {
         let (mut here, mut there, mut now) = (Outliers::new(true), Outliers::new(true), Instant::now());
         there.review(&PAIR[1..], now);
         for number in 0..3000 {
@@ -351,7 +357,7 @@ fn one_key_ejects_the_only_worker_of_a_node_unless_it_fails_elsewhere_too() {
                 Access::Closed => there.record(PAIR[1].0, attempt(elsewhere, Access::Full, 0), now),
                 access => here.record(PAIR[0].0, attempt(FAILURE, access, 0), now),
             };
-            there.record(PAIR[1].0, attempt(Verdict::Success, Access::Full, 1), now);
+            there.record(PAIR[1].0, attempt(ResultKind::Success, Access::Full, 1), now);
             if number % 100 == 0 {
                 here.set_peers(there.report(now), now);
             }

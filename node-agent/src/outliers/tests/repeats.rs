@@ -11,9 +11,9 @@ const OTHER_REPEAT: Repeat = Repeat {
 };
 
 /// Lets one of two replicas fail three times, and returns which of them then divert a repeat.
-fn fail_thrice(outliers: &mut Outliers, id: usize, verdict: Verdict, now: Instant) -> [bool; 2] {
+fn fail_thrice(outliers: &mut Outliers, id: usize, result_kind: ResultKind, now: Instant) -> [bool; 2] {
     let attempt = Attempt {
-        verdict,
+        result_kind,
         access: Access::Full,
         time: Duration::ZERO,
         affinity: None,
@@ -28,10 +28,10 @@ fn fail_thrice(outliers: &mut Outliers, id: usize, verdict: Verdict, now: Instan
 
 #[test]
 fn repeats_avoid_a_failing_replica_but_never_all() {
-    for verdict in [FAILURE, Verdict::FailedRepeat(JOB)] {
+    for result_kind in [FAILURE, ResultKind::FailedRepeat(JOB)] {
         let (mut outliers, now) = (Outliers::default(), Instant::now());
-        assert_eq!(fail_thrice(&mut outliers, 0, verdict, now), [true, false]);
-        assert!(!fail_thrice(&mut outliers, 1, verdict, now)[1]);
+        assert_eq!(fail_thrice(&mut outliers, 0, result_kind, now), [true, false]);
+        assert!(!fail_thrice(&mut outliers, 1, result_kind, now)[1]);
         assert!(!outliers.report(now).can_take_over);
     }
 }
@@ -67,11 +67,11 @@ fn repeats_wait_long_only_for_a_node_that_reports_a_restart() {
 #[test]
 fn repeats_return_to_the_last_working_replica_if_all_are_in_doubt() {
     let (mut working, mut broken, start) = (Outliers::default(), Outliers::default(), Instant::now());
-    let run = |node: &mut Outliers, verdicts: &[Verdict], now| {
+    let run = |node: &mut Outliers, verdicts: &[ResultKind], now| {
         node.review(&PAIR[..1], now);
-        for &verdict in verdicts {
+        for &result_kind in verdicts {
             let attempt = Attempt {
-                verdict,
+                result_kind,
                 access: Access::Full,
                 time: Duration::ZERO,
                 affinity: None,
@@ -81,7 +81,7 @@ fn repeats_return_to_the_last_working_replica_if_all_are_in_doubt() {
         node.review(&PAIR[..1], now);
     };
     run(&mut broken, &[FAILURE; 3], start);
-    run(&mut working, &[Verdict::Success], start);
+    run(&mut working, &[ResultKind::Success], start);
     broken.set_peers(working.report(start), start);
     run(&mut broken, &[], start);
 
@@ -157,14 +157,14 @@ impl Jobs {
             waiting.pop_front();
             let is_bad = is_bad[job.0 as usize];
             let fails = is_bad || runs > Self::RUNS / 3 && replica.0 < self.broken;
-            let verdict = match failures {
-                _ if !fails => Verdict::Success,
+            let result_kind = match failures {
+                _ if !fails => ResultKind::Success,
                 0 => FAILURE,
-                _ => Verdict::FailedRepeat(job),
+                _ => ResultKind::FailedRepeat(job),
             };
             let attempt = Attempt {
                 affinity: None,
-                ..attempt(verdict, access, 0)
+                ..attempt(result_kind, access, 0)
             };
             outliers.record(replica, attempt, now);
             if fails && failures + 1 < Self::RUNS_OF_A_JOB {
@@ -205,7 +205,7 @@ fn broken_replicas_fail_no_good_job_among_bad_ones() {
 #[test]
 fn a_job_that_is_likely_bad_avoids_a_replica_that_has_failed_its_own_repeat_or_many_runs() {
     let (mut outliers, now) = (Outliers::default(), Instant::now());
-    fail_thrice(&mut outliers, 0, Verdict::FailedRepeat(JOB), now);
+    fail_thrice(&mut outliers, 0, ResultKind::FailedRepeat(JOB), now);
     for (job, is_diverted) in [(JOB, true), (OTHER_REPEAT.job, false)] {
         let repeat = Repeat {
             job,
@@ -214,7 +214,7 @@ fn a_job_that_is_likely_bad_avoids_a_replica_that_has_failed_its_own_repeat_or_m
         assert_eq!(outliers.divert_repeat(ReplicaId(0), repeat, now), is_diverted);
     }
     for _ in 0..4 {
-        fail_thrice(&mut outliers, 0, Verdict::FailedRepeat(JOB), now);
+        fail_thrice(&mut outliers, 0, ResultKind::FailedRepeat(JOB), now);
     }
     let repeat = Repeat {
         is_likely_bad: true,

@@ -12,7 +12,7 @@ use mosec_types::{ErrorCode, Span, SpanKind, StageIndex};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::outliers::{Access, Repeat, Verdict};
+use crate::outliers::{Access, Repeat, ResultKind};
 use crate::pool::Pool;
 use crate::pool::credit_windows::ExtraCredit;
 use crate::pool::worker::Worker;
@@ -173,8 +173,8 @@ pub(crate) struct WorkerBatch {
     pub(super) waited: Duration,
     pub(crate) turns: Turns,
     /// That of the responses so far.
-    pub(super) verdict: Verdict,
-    /// The key of the request that has decided the verdict.
+    pub(super) result_kind: ResultKind,
+    /// The key of the request that has decided the kind of the result.
     pub(super) affinity: Option<AffinityKey>,
     /// Number of requests that the worker has skipped, and of lists that it has left for another one.
     pub(super) not_run: usize,

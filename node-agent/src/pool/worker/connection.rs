@@ -16,7 +16,7 @@ use super::batch::{BatchPlace, QueuedRequest};
 use super::engine::{Engine, Input};
 use super::response_ends::ResponseEnds;
 use super::{Worker, open_sessions};
-use crate::outliers::Verdict;
+use crate::outliers::ResultKind;
 use crate::pool::Pool;
 
 /// Time for which a request stays with a Python worker that has closed its connection without a response. The process is
@@ -161,7 +161,7 @@ impl Worker {
                     return Ok(response.ok());
                 }
                 if let Some(place) = place.upgrade() {
-                    place.record(Verdict::Success, Duration::ZERO, None, Instant::now());
+                    place.record(ResultKind::Success, Duration::ZERO, None, Instant::now());
                 }
             }
         }

@@ -19,7 +19,7 @@ pub(crate) mod response_ends;
 mod responses;
 pub(crate) mod ring_reader;
 pub(crate) mod turns;
-mod verdict;
+mod result_kind;
 mod watch;
 
 use std::collections::VecDeque;
@@ -47,7 +47,7 @@ use self::hang::RunningBatch;
 use self::open_sessions::OpenSessions;
 use self::responses::MIN_RESPONSE_BYTES;
 use crate::metrics::WorkerMetrics;
-use crate::outliers::{Access, Diagnosis, Verdict};
+use crate::outliers::{Access, Diagnosis, ResultKind};
 use crate::pool::Pool;
 
 /// Maximum number of request ids in the message about an ended worker. They take a quarter of the longest log line.
@@ -326,7 +326,7 @@ impl Worker {
                 sent,
                 waited,
                 turns: Turns::default(),
-                verdict: Verdict::Neutral,
+                result_kind: ResultKind::Neutral,
                 affinity: None,
                 not_run: 0,
             };

@@ -2,7 +2,7 @@
 
 use mosec_dispatch::TunnelResponse;
 
-use crate::outliers::Fault;
+use crate::outliers::FailureKind;
 
 #[derive(Debug, Default)]
 pub(crate) struct ResponseEnds {
@@ -22,15 +22,15 @@ impl ResponseEnds {
     /// # Errors
     ///
     /// Returns a fault if the replica has broken off the response, or if the gateway has waited in vain for its first part.
-    pub(super) fn status(&self) -> Result<u16, Fault> {
+    pub(super) fn status(&self) -> Result<u16, FailureKind> {
         // The last bytes are then those of a message, which may look like a trailer.
         if self.response.is_upgraded() && !self.is_closed_by_replica {
             return Ok(101);
         }
         let fault = if self.is_closed_by_replica {
-            Fault::BrokenStream
+            FailureKind::BrokenStream
         } else {
-            Fault::Timeout
+            FailureKind::Timeout
         };
         let status = self.response.status().ok_or(fault)?;
         let is_incomplete = !self.response.may_be_complete()
@@ -57,14 +57,14 @@ mod tests {
         let head = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
         let stream = format!("{head}{}", "1\r\nx\r\n".repeat(100));
         for (text, is_closed_by_replica, expected) in [
-            ("", false, Err(Fault::Timeout)),
-            ("", true, Err(Fault::BrokenStream)),
+            ("", false, Err(FailureKind::Timeout)),
+            ("", true, Err(FailureKind::BrokenStream)),
             ("\n\nHTTP/1.0 503 No\r\n\r\n", true, Ok(503)),
             ("HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\nx", true, Ok(200)),
             ("HTTP/1.1 204 OK\r\n\r\n", false, Ok(204)),
-            (head, false, Err(Fault::Timeout)),
+            (head, false, Err(FailureKind::Timeout)),
             (&stream, false, Ok(200)),
-            (&stream, true, Err(Fault::BrokenStream)),
+            (&stream, true, Err(FailureKind::BrokenStream)),
             (&format!("{stream}0\r\n\r\n"), true, Ok(200)),
             (&format!("{stream}0\r\nmosec-status: 500\r\n\r\n"), false, Ok(500)),
         ] {

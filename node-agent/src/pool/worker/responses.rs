@@ -116,7 +116,7 @@ impl Worker {
         drop(state);
         if let Some(batch) = &finished {
             let time = if is_list { Duration::ZERO } else { turns.share };
-            place.record(batch.verdict, time, batch.affinity, batch.sent + round_trip);
+            place.record(batch.result_kind, time, batch.affinity, batch.sent + round_trip);
         }
         if has_new_window {
             pool.publish_window();

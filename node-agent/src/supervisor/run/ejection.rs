@@ -3,7 +3,7 @@
 use mosec_types::worker::trim_error;
 
 use super::Run;
-use crate::outliers::{Ejection, Fault};
+use crate::outliers::{Ejection, FailureKind};
 
 impl Run<'_> {
     pub(super) fn record_exception(&mut self, text: String) {
@@ -43,7 +43,7 @@ impl Run<'_> {
     }
 
     /// Publishes whether the replica fails far more requests than the others, with its last error.
-    pub(super) fn report_flakiness(&self, fault: Option<Fault>) {
+    pub(super) fn report_flakiness(&self, fault: Option<FailureKind>) {
         let replica = self.replica;
         let error = fault.and_then(|fault| self.describe(fault));
         let mut was_flaky = false;
@@ -61,14 +61,14 @@ impl Run<'_> {
     }
 
     /// Returns `None` if the fault is that of an earlier process, whose error is already in the status.
-    fn describe(&self, fault: Fault) -> Option<String> {
+    fn describe(&self, fault: FailureKind) -> Option<String> {
         Some(match (fault, &self.last_exception) {
-            (Fault::Crash, _) => return None,
+            (FailureKind::Crash, _) => return None,
             (_, None) if self.worker.response_count() == 0 => return None,
-            (Fault::Timeout, _) => "did not respond in time".into(),
+            (FailureKind::Timeout, _) => "did not respond in time".into(),
             (_, Some(text)) => trim_error(&self.process.mask.text(text.clone())),
-            (Fault::Status(status), None) => format!("responded with status {status}"),
-            (Fault::BrokenStream, None) => "closed the connection before the end of its response".into(),
+            (FailureKind::Status(status), None) => format!("responded with status {status}"),
+            (FailureKind::BrokenStream, None) => "closed the connection before the end of its response".into(),
         })
     }
 }

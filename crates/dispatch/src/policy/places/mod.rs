@@ -9,7 +9,7 @@
 //!    report of none, an upstream always gets another report when that ends.
 //! 3. Requests that find no place return to their upstream.
 //!
-//! `policy/targets/rooms.rs` has the side of the upstream.
+//! `policy/targets/rooms.rs` has the side of the upstream, and `scenarios/` an example of each rule.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -41,22 +41,22 @@ pub fn reservation_time(link_time: Duration) -> Duration {
 #[derive(Debug)]
 pub struct Places {
     batch_size: usize,
-    /// Those that wait or are informed. The last one to send anything is first.
-    upstreams: Vec<Upstream>,
+    /// The upstreams that wait or get reports. The last one to send anything is first.
+    upstreams: Vec<UpstreamState>,
     /// Number of batches that have arrived.
     batches: u64,
-    /// The highest [`Upstream::turn`] that has got a place.
+    /// The highest [`UpstreamState::turn`] that has got a place.
     last_turn: u64,
 }
 
 #[derive(Debug, Default)]
-struct Upstream {
+struct UpstreamState {
     id: UpstreamId,
     /// Its last demand, without the requests that it has sent since then.
     demand: Demand,
     /// When the demand has arrived.
     demanded_at: Option<Instant>,
-    /// If upstreams take turns, that with the lowest number gets the next place.
+    /// If upstreams take turns, the one with the lowest number gets the next place.
     turn: u64,
     /// Number of requests for which places are reserved.
     reserved: usize,
@@ -65,7 +65,7 @@ struct Upstream {
     /// The number of its last batch.
     last_batch: u64,
     /// [`Places::batches`] at its last message.
-    heard_at: u64,
+    last_message: u64,
     /// The room that it assumes. `None` if it needs a report in any case.
     reported: Option<usize>,
     /// As in [`Room::needs_answer`].
@@ -86,13 +86,14 @@ impl Places {
     pub fn record_batch(&mut self, id: UpstreamId, number: u64, requests: usize, free: usize) -> usize {
         self.batches += 1;
         let (batch_size, reserved) = (self.batch_size, self.reserved());
-        let upstream = self.hear(id);
+        let upstream = self.record_message(id);
         let room = free.saturating_sub(reserved - upstream.reserved);
         upstream.last_batch = upstream.last_batch.max(number);
-        upstream.reported = upstream
-            .reported
-            .and_then(|reported| reported.checked_sub(requests))
-            .filter(|_| requests <= room);
+        if requests <= room {
+            upstream.reported = upstream.reported.and_then(|reported| reported.checked_sub(requests));
+        } else {
+            upstream.reported = None;
+        }
         // A large batch may arrive after a later demand, which does not include its requests.
         if number > upstream.demand.number {
             upstream.demand.requests = upstream.demand.requests.saturating_sub(to_u32(requests));
@@ -106,7 +107,7 @@ impl Places {
 
     pub fn record_demand(&mut self, id: UpstreamId, demand: Demand, now: Instant) {
         let (batch_size, last_turn) = (self.batch_size, self.last_turn);
-        let upstream = self.hear(id);
+        let upstream = self.record_message(id);
         // Threads of the upstream may send their demands in another order.
         if demand.number > upstream.demand.number {
             // It cannot save the turns that it did not need.
@@ -116,9 +117,9 @@ impl Places {
         }
         // An upstream that waits beside its reservation has not counted it.
         let has_missed_room = demand.requests > 0 && upstream.reserved > 0;
-        upstream
-            .reported
-            .take_if(|_| demand.needs_answer || has_missed_room);
+        if demand.needs_answer || has_missed_room {
+            upstream.reported = None;
+        }
         // The long distance of a short queue in a flood must not delay the requests of another key that arrive there.
         let current = upstream.demand;
         if current.requests > 0 {
@@ -150,12 +151,12 @@ impl Places {
 
     /// Returns whether requests are on their way, or will be as soon as there is room.
     pub fn expects_requests(&self) -> bool {
-        self.upstreams.iter().any(Upstream::is_expected)
+        self.upstreams.iter().any(UpstreamState::is_expected)
     }
 
     /// Returns whether an upstream waits that has only jobs.
     pub fn has_waiting_jobs(&self) -> bool {
-        let has_jobs = |it: &Upstream| it.demand.has_only_jobs && it.demand.requests > 0;
+        let has_jobs = |it: &UpstreamState| it.demand.has_only_jobs && it.demand.requests > 0;
         self.upstreams.iter().any(has_jobs)
     }
 
@@ -180,13 +181,13 @@ impl Places {
                     .reserved_until
                     .get_or_insert(now + reservation_time(link_time));
             }
-            let is_recent = position <= MAX_INFORMED && batches - upstream.heard_at < MAX_SILENT_BATCHES;
+            let is_recent = position <= MAX_INFORMED && batches - upstream.last_message < MAX_SILENT_BATCHES;
             let news = upstream.next_room(unreserved, batch_size);
             let awaits_room = upstream.reported == Some(0) && news.is_none();
             let is_kept = is_recent || awaits_room || upstream.is_expected();
             if news.is_some() || !is_kept {
                 let room = Room {
-                    requests: news.filter(|_| is_kept).map(to_u32),
+                    requests: if is_kept { news.map(to_u32) } else { None },
                     last_batch: upstream.last_batch,
                     needs_answer: std::mem::take(&mut upstream.needs_answer),
                 };
@@ -199,13 +200,13 @@ impl Places {
     /// Reserves one place after the other for the upstreams that wait. Returns the room that is left.
     fn reserve(&mut self, free: usize, is_turn_of_jobs: bool, now: Instant) -> usize {
         let mut left = free.saturating_sub(self.reserved());
-        let has_place_for_jobs = |it: &Upstream| it.demand.has_only_jobs && it.reserved > 0;
+        let has_place_for_jobs = |it: &UpstreamState| it.demand.has_only_jobs && it.reserved > 0;
         let has_turns = self.has_turns();
         while left > 0 {
             let prefers_jobs = is_turn_of_jobs && !self.upstreams.iter().any(has_place_for_jobs);
             let waiting = self.upstreams.iter().enumerate();
             let waiting = waiting.filter(|(_, it)| it.demand.requests as usize > it.reserved);
-            let precedence = |(_, it): &(usize, &Upstream)| {
+            let precedence = |(_, it): &(usize, &UpstreamState)| {
                 (
                     it.demand.has_only_jobs != prefers_jobs,
                     has_turns.then_some(it.turn),
@@ -259,22 +260,22 @@ impl Places {
     }
 
     /// Returns an upstream that has sent something, and moves it to the first position.
-    fn hear(&mut self, id: UpstreamId) -> &mut Upstream {
+    fn record_message(&mut self, id: UpstreamId) -> &mut UpstreamState {
         let index = self.upstreams.iter().position(|upstream| upstream.id == id);
         let index = index.unwrap_or_else(|| {
-            self.upstreams.push(Upstream {
+            self.upstreams.push(UpstreamState {
                 id,
-                ..Upstream::default()
+                ..UpstreamState::default()
             });
             self.upstreams.len() - 1
         });
         self.upstreams[..=index].rotate_right(1);
-        self.upstreams[0].heard_at = self.batches;
+        self.upstreams[0].last_message = self.batches;
         &mut self.upstreams[0]
     }
 }
 
-impl Upstream {
+impl UpstreamState {
     fn is_expected(&self) -> bool {
         self.reserved > 0 || self.demand.requests > 0
     }
@@ -290,7 +291,9 @@ impl Upstream {
             let needed = (self.demand.requests as usize).next_multiple_of(batch_size);
             self.reserved = self.reserved.min(needed);
         }
-        self.reserved_until.take_if(|_| self.reserved == 0);
+        if self.reserved == 0 {
+ self.reserved_until = None;
+}
     }
 
     /// Returns the room to report, or `None` if what the upstream assumes is good enough.
@@ -305,7 +308,11 @@ impl Upstream {
                 && 2 * reported >= room
                 && reported.is_multiple_of(batch_size) == room.is_multiple_of(batch_size)
         });
-        (self.needs_answer || !is_good_enough).then(|| *self.reported.insert(room))
+        if is_good_enough && !self.needs_answer {
+ return None;
+}
+ self.reported = Some(room);
+ Some(room)
     }
 }
 

@@ -30,11 +30,11 @@ pub(super) struct KnownRoom {
 
 #[derive(Default, Clone, Copy, PartialEq, Eq)]
 enum Free {
-    /// The node does not inform this upstream. A batch may try its luck, which saves a round trip in an idle cluster.
+    /// The node does not inform this upstream. A batch may be sent anyway, which saves a round trip in an idle cluster.
     #[default]
     Unknown,
-    /// The same, but a batch has just found no place. Until the queue is empty, the upstream asks before it sends payloads.
-    Doubted,
+    /// The node does not inform this upstream, and a batch has just found no place. Until the queue is empty, the upstream asks before it sends payloads.
+    MustAsk,
     Requests(usize),
 }
 
@@ -69,7 +69,8 @@ pub(super) struct Demands {
     last_group: Option<NonZeroU32>,
     /// When all of `asked` last got a demand, and its [`Need::waited`].
     refreshed: Option<(Instant, Duration)>,
-    has_doubts: bool,
+    /// Whether a batch has found no place since the queue was last empty.
+    asks_first: bool,
 }
 
 impl<T: Clone> Targets<T> {
@@ -98,13 +99,13 @@ impl<T: Clone> Targets<T> {
         if !self.is_shared(id) {
             return;
         }
-        let has_doubts = self.demands.has_doubts;
+        let asks_first = self.demands.asks_first;
         self.change(id, |Entry { known, .. }| {
             known.uncounted.retain(|&(number, _)| number > room.last_batch);
             let sent: usize = known.uncounted.iter().map(|&(_, requests)| requests).sum();
             known.free = match room.requests {
                 Some(requests) => Free::Requests((requests as usize).saturating_sub(sent)),
-                None if has_doubts => Free::Doubted,
+                None if asks_first => Free::MustAsk,
                 None => Free::Unknown,
             };
         });
@@ -142,16 +143,16 @@ impl<T: Clone> Targets<T> {
     /// Records that a batch has found no place at a target with a shared window. The node reports its room next, or has just done so.
     pub(crate) fn record_miss(&mut self, id: TargetId) {
         // Only nodes with few upstreams make offers. Parts try them in the same order as those of the other upstreams.
-        if !self.has_offers() && !std::mem::replace(&mut self.demands.has_doubts, true) {
-            self.replace_free(Free::Unknown, Free::Doubted);
+        if !self.has_offers() && !std::mem::replace(&mut self.demands.asks_first, true) {
+            self.replace_free(Free::Unknown, Free::MustAsk);
         }
         self.change(id, |entry| entry.known.free = Free::Requests(0));
     }
 
     /// Lets batches try the targets with unknown room again.
-    pub(crate) fn end_doubts(&mut self) {
-        if std::mem::take(&mut self.demands.has_doubts) {
-            self.replace_free(Free::Doubted, Free::Unknown);
+    pub(crate) fn stop_asking_first(&mut self) {
+        if std::mem::take(&mut self.demands.asks_first) {
+            self.replace_free(Free::MustAsk, Free::Unknown);
         }
     }
 
@@ -249,7 +250,7 @@ impl<T> Entry<T> {
     pub(super) fn room(&self) -> Option<usize> {
         self.window.is_shared.then(|| match self.known.free {
             Free::Unknown => self.unused_by_own_batches(),
-            Free::Doubted => 0,
+            Free::MustAsk => 0,
             Free::Requests(requests) => requests,
         })
     }

@@ -1,22 +1,32 @@
 //! Decides whether a server error is the fault of its job (ADR 82). Pure.
 //!
-//! A bad input and a broken service give the same errors. A job with such an error is therefore a *suspect*, and is repeated:
-//! first at once, and then each time that it has a *witness*. This is a job that started after its failure and succeeded.
-//! If no witness comes in time, [`outage`] decides which suspects are *overdue*, and are repeated without one.
+//! A bad input and a broken service give the same errors, so other jobs are the evidence. `scenarios/` has an example of each rule.
+//!
+//! 1. A job with a server error is a *suspect*. It stays at this gateway, uses no slot while it waits, and is repeated at once.
+//! 2. Each further repeat waits for a *later success*: that of a job which has started after the suspect's last failure. This shows
+//!    that the service works. The fourth failure is final.
+//! 3. If no later success comes, [`wait`] decides which suspects are *overdue*, and run without one. Until then, a *probe* repeats
+//!    one suspect from time to time to notice the repair. Its failure does not count.
+//! 4. If an error can hit all requests of a replica, the next repeats run beside fewer jobs, and finally alone. After the death of
+//!    an engine, they also wait until a job has succeeded, or the engine has had time to restart.
+//! 5. After many jobs have failed for good without any success, the following ones fail at their first error.
+//! 6. A new revision is a reason to repeat all suspects, because it may be the repair.
 
-mod outage;
 #[cfg(test)]
 mod tests;
+mod wait;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
+use mosec_dispatch::input_failures::InputFailureRate;
 use mosec_types::Revision;
+use mosec_types::peers::Tally;
 use tokio::time::Instant;
 
-pub(super) use self::outage::Clients;
-use self::outage::{History, Outage, Overdue};
+pub(super) use self::wait::Clients;
+use self::wait::{History, Overdue, SuspectWait};
 
 /// Failed runs after which a job is to blame.
 const MAX_FAILURES: u32 = 4;
@@ -25,8 +35,6 @@ const GROUP_SIZES: [usize; 3] = [usize::MAX, 16, 1];
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
 /// Replaces [`PROBE_PAUSE`] if each suspect has had its probe, or if there is only one.
 const LONG_PROBE_PAUSE: Duration = Duration::from_secs(15);
-/// The weight that the share of bad jobs keeps with each job.
-const KEPT: f64 = 31.0 / 32.0;
 /// Time in which an agent stops a dead engine: three health checks at intervals of 5 s, and one more interval.
 const ENGINE_RESTART: Duration = Duration::from_secs(20);
 /// Time in which a node whose replicas fail learns from its heartbeats that another can take over.
@@ -35,27 +43,27 @@ const TAKEOVER_TIME: Duration = Duration::from_secs(3);
 const MAX_SUSPECTS: usize = 1000;
 /// A route has room for the suspects of this many batches. Each costs memory, and time in each renewal of the lease.
 const MAX_BATCHES: usize = 5;
-/// After this many jobs have failed for good without a witness, the following ones are not repeated.
-const HOPELESS: u32 = 16;
+/// After this many jobs have failed for good without a later success, the following ones are not repeated.
+const MAX_FAILED_JOBS_WITHOUT_SUCCESS: u32 = 16;
 /// After this many bad jobs, and no good one that has failed twice, the next suspects are likely bad too.
 const MANY_BAD_JOBS: u32 = 3;
 /// A job that starts after such a pause belongs to other work.
 const IDLE_TIME: Duration = Duration::from_secs(5);
 
-/// The kind of a server error.
+/// The requests that a server error affects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fault {
+pub(super) enum ErrorScope {
     /// It affects only the requests of one call, such as an exception in `forward`.
     Contained,
     /// It affects all requests of a replica, such as an exception in `step`.
     Spreading,
-    /// The same, and later requests fail too until the engine is restarted.
+    /// It affects all requests of an engine, and later ones too until the engine is restarted.
     DeadEngine,
 }
 
 /// A run of a job that has ended.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Run<'a> {
+pub(super) struct JobRun<'a> {
     pub(super) started: Instant,
     pub(super) revision: Revision,
     /// The batch of a line. All single jobs count as the same work.
@@ -66,20 +74,22 @@ pub(super) struct Run<'a> {
     pub(super) has_batch_succeeded: bool,
 }
 
-/// The failures of one job.
+/// The failures of a job that is repeated.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Record {
+pub(super) struct Suspect {
     /// The revision of its last failure.
     pub(super) revision: Revision,
     failed_at: Instant,
+    /// Excludes those of probes.
     failures: u32,
     /// Index in [`GROUP_SIZES`].
     isolation: usize,
     probe: Probe,
+    /// Whether its repeats no longer wait for a later success.
     is_overdue: bool,
 }
 
-impl Record {
+impl Suspect {
     /// Returns whether the next run is the last one, and would start within [`TAKEOVER_TIME`] of the failure.
     fn is_last_run_early(&self, now: Instant) -> bool {
         self.failures == MAX_FAILURES - 1 && now < self.failed_at + TAKEOVER_TIME
@@ -96,13 +106,14 @@ enum Probe {
 
 /// The jobs of a route at this gateway.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Load {
+pub(super) struct RouteLoad {
     /// Includes the repeats.
     pub(super) running: usize,
     /// No repeat starts while this many jobs run.
     pub(super) max_running: usize,
-    /// Whether further jobs wait, which could become witnesses.
+    /// Whether further jobs wait, which could succeed.
     pub(super) has_backlog: bool,
+    /// If so, the last run of a job waits for [`TAKEOVER_TIME`].
     pub(super) is_cluster: bool,
     pub(super) clients: Clients,
     /// The revision that gets all requests. `None` during a rollout.
@@ -110,102 +121,101 @@ pub(super) struct Load {
 }
 
 /// The success that has started last.
-struct Witness {
+struct LatestSuccess {
     time: Range<Instant>,
     revision: Revision,
     batch: Option<String>,
 }
 
 /// The suspects of one route. `T` is a job.
-pub(super) struct Blame<T> {
-    waiting: Vec<(T, Record)>,
-    /// The running repeats, by their [`Record::isolation`].
+pub(super) struct JobBlame<T> {
+    waiting: Vec<(T, Suspect)>,
+    /// The running repeats, by their [`Suspect::isolation`].
     repeats: [usize; GROUP_SIZES.len()],
     /// Whether a repeat is due, but has no room.
     is_backed_up: bool,
-    witness: Option<Witness>,
+    latest_success: Option<LatestSuccess>,
     /// The recent share of jobs that have failed while others succeeded.
-    bad_share: f64,
-    outage: Option<Outage>,
+    input_failure_rate: InputFailureRate<32>,
+    /// Set while there are suspects.
+    wait: Option<SuspectWait>,
     /// The time in which an engine may be dead.
     dead_engine: Option<Range<Instant>>,
     last_failure: Option<(Instant, Revision)>,
-    /// Recent jobs that have failed for good without a witness.
-    unwitnessed: u32,
-    /// Jobs that have failed for good with witnesses, since the last success of one that had failed twice.
+    /// Recent jobs that have failed for good without a later success.
+    failed_without_success: u32,
+    /// Jobs that have failed for good while others succeeded, since the last success of one that had failed twice.
     bad_in_a_row: u32,
     /// The latest batches that have outlasted a wait. Their next block of bad lines gets only the short one.
     bad_batches: Vec<String>,
 }
 
-impl<T> Blame<T> {
+impl<T> JobBlame<T> {
     pub(super) fn new() -> Self {
         Self {
             waiting: Vec::new(),
             repeats: Default::default(),
             is_backed_up: false,
-            witness: None,
-            bad_share: 0.0,
-            outage: None,
+            latest_success: None,
+            input_failure_rate: InputFailureRate::default(),
+            wait: None,
             dead_engine: None,
             last_failure: None,
-            unwitnessed: 0,
+            failed_without_success: 0,
             bad_in_a_row: 0,
             bad_batches: Vec::new(),
         }
     }
 
-    /// `earlier`: the record of the job, if this was a repeat.
-    pub(super) fn record_success(&mut self, run: Run, earlier: Option<Record>, now: Instant) {
+    /// `earlier`: the failures of the job, if this was a repeat.
+    pub(super) fn record_success(&mut self, run: JobRun, earlier: Option<Suspect>, now: Instant) {
         // The first failure may have been that of a neighbor in its batch.
         if earlier.is_some_and(|it| it.failures > 1) {
             self.bad_in_a_row = 0;
         }
         if !self.has_success_since(run.started) {
-            self.witness = Some(Witness {
+            self.latest_success = Some(LatestSuccess {
                 time: run.started..now,
                 revision: run.revision,
                 batch: run.batch.map(str::to_owned),
             });
         }
-        let failures = self
-            .outage
-            .as_mut()
-            .map_or(0, |it| it.record_success(run.started, now));
-        self.record_bad_jobs(failures);
-        self.bad_share *= KEPT;
+        if let Some(wait) = &mut self.wait {
+            let failures = wait.record_success(run.started, now);
+            self.input_failure_rate.record(Tally {
+                successes: 0,
+                failures,
+            });
+        }
+        self.input_failure_rate.record(Tally::SUCCESS);
         self.dead_engine.take_if(|dead| dead.start <= run.started);
         // A rare success among bad lines must not begin another wait.
-        self.unwitnessed /= 2;
+        self.failed_without_success /= 2;
     }
 
-    fn record_bad_jobs(&mut self, count: usize) {
-        self.bad_share = 1.0 - (1.0 - self.bad_share) * KEPT.powf(count as f64);
-    }
-
-    /// Returns the new record of a job that has failed, or `None` if the error is final.
+    /// Returns the failures of a job that is to be repeated, or `None` if the error is final.
     ///
-    /// `earlier`: its record if this was a repeat. `crashes`: the attempts that it has lost to this error before.
+    /// `earlier`: its failures if this was a repeat. `crashes`: the attempts that it has lost to this error before.
     pub(super) fn judge(
         &mut self,
-        run: Run,
-        fault: Fault,
-        earlier: Option<Record>,
+        run: JobRun,
+        scope: ErrorScope,
+        earlier: Option<Suspect>,
         crashes: u32,
         now: Instant,
-    ) -> Option<Record> {
-        let may_be_victim = match fault {
-            Fault::Contained => false,
-            Fault::Spreading => true,
-            Fault::DeadEngine => !self.has_dead_engine(run.started),
+    ) -> Option<Suspect> {
+        let may_be_victim = match scope {
+            ErrorScope::Contained => false,
+            ErrorScope::Spreading => true,
+            ErrorScope::DeadEngine => !self.has_dead_engine(run.started),
         };
-        if fault == Fault::DeadEngine {
+        if scope == ErrorScope::DeadEngine {
             self.dead_engine.take_if(|dead| dead.end <= now);
             // This may already be the next process of the engine.
             self.dead_engine.get_or_insert(now..now).end = now + ENGINE_RESTART;
         }
-        let is_overdue = self.follow_outage(run, earlier.is_none(), now);
-        let mut record = Record {
+        let is_overdue = self.record_failure(run, earlier.is_none(), now);
+        let mut suspect = Suspect {
             revision: run.revision,
             failed_at: now,
             failures: earlier.map_or(crashes, |it| it.failures),
@@ -213,24 +223,26 @@ impl<T> Blame<T> {
             probe: earlier.map_or(Probe::Unused, |it| it.probe),
             is_overdue: earlier.is_some_and(|it| it.is_overdue),
         };
-        if record.probe == Probe::Running {
-            record.probe = Probe::Used;
-            return Some(record);
+        if suspect.probe == Probe::Running {
+            suspect.probe = Probe::Used;
+            return Some(suspect);
         }
-        // The first repeat has no witness, so its failure says nothing about neighbors.
-        let needs_isolation = may_be_victim && record.failures != 1 && GROUP_SIZES[record.isolation] > 1;
-        record.isolation += usize::from(needs_isolation);
-        record.failures += 1;
-        let is_hopeless = self.unwitnessed >= HOPELESS;
-        if !is_hopeless && (record.failures < MAX_FAILURES || needs_isolation) {
-            return Some(record);
+        // The first repeat follows no success, so its failure says nothing about neighbors.
+        let needs_isolation = may_be_victim && suspect.failures != 1 && GROUP_SIZES[suspect.isolation] > 1;
+        if needs_isolation {
+ suspect.isolation += 1;
+}
+        suspect.failures += 1;
+        let skips_repeats = self.failed_without_success >= MAX_FAILED_JOBS_WITHOUT_SUCCESS;
+        if !skips_repeats && (suspect.failures < MAX_FAILURES || needs_isolation) {
+            return Some(suspect);
         }
-        if is_hopeless && is_overdue && !self.is_bad_batch(run) {
+        if skips_repeats && is_overdue && !self.is_bad_batch(run) {
             self.bad_batches.splice(..0, run.batch.map(str::to_owned));
             self.bad_batches.truncate(MAX_BATCHES);
         }
-        if is_overdue || is_hopeless {
-            self.unwitnessed = (self.unwitnessed + 1).min(2 * HOPELESS);
+        if is_overdue || skips_repeats {
+            self.failed_without_success = (self.failed_without_success + 1).min(2 * MAX_FAILED_JOBS_WITHOUT_SUCCESS);
         } else {
             self.bad_in_a_row = self.bad_in_a_row.saturating_add(1);
         }
@@ -238,52 +250,61 @@ impl<T> Blame<T> {
     }
 
     /// Records a failure for the whole route. Returns whether the suspects are overdue.
-    fn follow_outage(&mut self, run: Run, is_first: bool, now: Instant) -> bool {
-        let before = self.last_failure.replace((now, run.revision));
-        if before.is_some_and(|(at, revision)| run.started > at + IDLE_TIME || revision != run.revision) {
-            self.unwitnessed = 0;
-        }
-        let history = match self
-            .witness
-            .as_ref()
-            .filter(|it| it.batch.as_deref() == run.batch)
+    fn record_failure(&mut self, run: JobRun, is_first_run: bool, now: Instant) -> bool {
+        if let Some((time, revision)) = self.last_failure
+            && (run.started > time + IDLE_TIME || revision != run.revision)
         {
-            Some(it) if it.revision < run.revision => History::BeforeUpdate,
-            _ if self.is_bad_batch(run) => History::Nothing,
+            self.failed_without_success = 0;
+        }
+        self.last_failure = Some((now, run.revision));
+        let history = self.history(run);
+        let is_among_successes = self.has_success_since(run.started);
+        let wait = self.wait.get_or_insert_with(|| SuspectWait::new(now));
+        wait.record_history(history);
+        if is_first_run && is_among_successes {
+            self.input_failure_rate.record(Tally::FAILURE);
+        } else if is_first_run {
+            wait.extend_streak(run.started);
+        }
+        wait.is_overdue
+    }
+
+    /// Returns the work that has succeeded before a failed run.
+    fn history(&self, run: JobRun) -> History {
+        let latest = self.latest_success.as_ref();
+        let success = latest.filter(|it| it.batch.as_deref() == run.batch);
+        if success.is_some_and(|it| it.revision < run.revision) {
+            return History::BeforeUpdate;
+        }
+        if self.is_bad_batch(run) {
+            return History::Nothing;
+        }
+        match success {
             Some(it) if run.batch.is_none() && run.started > it.time.end + IDLE_TIME + run.waited => {
                 History::SimilarWork
             }
             None if !run.has_batch_succeeded => History::Nothing,
             _ => History::SameWork,
-        };
-        let is_among_successes = self.has_success_since(run.started);
-        self.record_bad_jobs(usize::from(is_first && is_among_successes));
-        let outage = self.outage.get_or_insert_with(|| Outage::new(now));
-        outage.record_failure(history, (is_first && !is_among_successes).then_some(run.started));
-        outage.is_overdue
+        }
     }
 
     /// Keeps a suspect until its next repeat.
-    pub(super) fn keep(&mut self, job: T, record: Record) {
-        self.waiting.push((job, record));
+    pub(super) fn keep(&mut self, job: T, suspect: Suspect) {
+        self.waiting.push((job, suspect));
     }
 
     /// Returns the suspects that run now. Call [`Self::end_repeat`] for each.
-    pub(super) fn next_repeats(&mut self, load: Load, now: Instant) -> Vec<(T, Record)> {
+    pub(super) fn next_repeats(&mut self, load: RouteLoad, now: Instant) -> Vec<(T, Suspect)> {
         let is_overdue = self.check_overdue(load, now);
         let mut started = Vec::new();
         self.is_backed_up = false;
-        let is_due = |blame: &Self, record: &Record| {
-            let is_replaced = load.revision.is_some_and(|it| it != record.revision);
-            let has_reason =
-                is_overdue || record.is_overdue || is_replaced || blame.has_success_since(record.failed_at);
-            let is_early = load.is_cluster && record.is_last_run_early(now);
-            record.failures == 1 || has_reason && !is_early && !blame.has_dead_engine(now)
-        };
         let mut index = 0;
-        while let Some(skipped) = self.waiting[index..].iter().position(|(_, it)| is_due(self, it)) {
-            index += skipped;
-            let group_size = GROUP_SIZES[self.waiting[index].1.isolation].min(self.group_size());
+        while let Some((_, suspect)) = self.waiting.get(index) {
+            if !self.is_due(suspect, is_overdue, &load, now) {
+                index += 1;
+                continue;
+            }
+            let group_size = GROUP_SIZES[suspect.isolation].min(self.group_size());
             if load.running + started.len() >= load.max_running.min(group_size) {
                 self.is_backed_up = true;
                 return started;
@@ -296,16 +317,31 @@ impl<T> Blame<T> {
         started
     }
 
-    fn check_overdue(&mut self, load: Load, now: Instant) -> bool {
+    /// Returns whether the next repeat of a suspect may start, if the route has room.
+    fn is_due(&self, suspect: &Suspect, are_all_overdue: bool, load: &RouteLoad, now: Instant) -> bool {
+        if suspect.failures == 1 {
+            return true;
+        }
+        if self.has_dead_engine(now) || (load.is_cluster && suspect.is_last_run_early(now)) {
+            return false;
+        }
+        let has_new_revision = load.revision.is_some_and(|it| it != suspect.revision);
+        are_all_overdue || suspect.is_overdue || has_new_revision || self.has_success_since(suspect.failed_at)
+    }
+
+    /// Returns whether all suspects are overdue. Otherwise, may mark the oldest one as overdue.
+    fn check_overdue(&mut self, load: RouteLoad, now: Instant) -> bool {
         let suspects = self.waiting.len() + self.repeating();
-        self.outage.take_if(|_| suspects == 0);
-        let Some(outage) = &mut self.outage else {
+        if suspects == 0 {
+            self.wait = None;
+        }
+        let Some(wait) = &mut self.wait else {
             return false;
         };
-        let overdue = outage.check(
+        let overdue = wait.check(
             (!load.has_backlog).then_some(suspects),
             load.clients,
-            self.bad_share,
+            self.input_failure_rate.get(),
             now,
         );
         if overdue == Overdue::OneMore
@@ -317,7 +353,7 @@ impl<T> Blame<T> {
     }
 
     /// Picks the newest suspect, because the oldest may have caused the outage. Later, they take turns.
-    fn next_probe(&mut self, now: Instant) -> Option<(T, Record)> {
+    fn next_probe(&mut self, now: Instant) -> Option<(T, Suspect)> {
         let (last_failure, _) = self.last_failure?;
         let unused = self.waiting.iter().rposition(|(_, it)| it.probe != Probe::Used);
         let (index, pause) = match unused {
@@ -332,14 +368,14 @@ impl<T> Blame<T> {
         Some(self.begin_repeat(index))
     }
 
-    fn begin_repeat(&mut self, index: usize) -> (T, Record) {
-        let (job, record) = self.waiting.remove(index);
-        self.repeats[record.isolation] += 1;
-        (job, record)
+    fn begin_repeat(&mut self, index: usize) -> (T, Suspect) {
+        let (job, suspect) = self.waiting.remove(index);
+        self.repeats[suspect.isolation] += 1;
+        (job, suspect)
     }
 
-    pub(super) fn end_repeat(&mut self, record: &Record) {
-        self.repeats[record.isolation] -= 1;
+    pub(super) fn end_repeat(&mut self, suspect: &Suspect) {
+        self.repeats[suspect.isolation] -= 1;
     }
 
     /// Returns whether new jobs may start. `slots`: the jobs that the route runs at a time.
@@ -378,14 +414,14 @@ impl<T> Blame<T> {
     }
 
     /// Returns whether a repeat that starts now would probably fail on any replica, because the latest suspects have.
-    pub(super) fn is_likely_bad(&self, record: &Record, now: Instant) -> bool {
+    pub(super) fn is_likely_bad(&self, suspect: &Suspect, now: Instant) -> bool {
         // Replicas may have just begun to fail. The repeats of other jobs need some time to show that.
-        self.bad_in_a_row >= MANY_BAD_JOBS && !record.is_last_run_early(now)
+        self.bad_in_a_row >= MANY_BAD_JOBS && !suspect.is_last_run_early(now)
     }
 
-    /// Returns the revision of the latest witness.
+    /// Returns the revision of the latest success.
     pub(super) fn working_revision(&self) -> Option<Revision> {
-        self.witness.as_ref().map(|it| it.revision)
+        self.latest_success.as_ref().map(|it| it.revision)
     }
 
     /// Returns the strictest limit of the running repeats.
@@ -393,12 +429,12 @@ impl<T> Blame<T> {
         GROUP_SIZES[self.repeats.iter().rposition(|&count| count > 0).unwrap_or(0)]
     }
 
-    fn is_bad_batch(&self, run: Run) -> bool {
+    fn is_bad_batch(&self, run: JobRun) -> bool {
         self.bad_batches.iter().any(|it| run.batch == Some(it))
     }
 
     fn has_success_since(&self, time: Instant) -> bool {
-        self.witness.as_ref().is_some_and(|it| it.time.start >= time)
+        self.latest_success.as_ref().is_some_and(|it| it.time.start >= time)
     }
 
     fn has_dead_engine(&self, time: Instant) -> bool {
@@ -406,7 +442,7 @@ impl<T> Blame<T> {
     }
 }
 
-/// A suspect waits for two witnesses, and two rounds may run at a time.
+/// A suspect waits for two later successes, and two rounds may run at a time.
 fn max_suspects(slots: usize) -> usize {
     MAX_SUSPECTS + 4 * slots
 }

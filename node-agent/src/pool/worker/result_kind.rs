@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::Worker;
 use super::batch::{BatchPlace, QueuedRequest, WorkerBatch};
 use super::response_ends::parse_status;
-use crate::outliers::{Attempt, Fault, Verdict};
+use crate::outliers::{Attempt, FailureKind, ResultKind};
 use crate::pool::Pool;
 
 /// Time in which a caller cancels the calls of a request that has timed out.
@@ -20,13 +20,13 @@ const CANCELLATION_TIME: Duration = Duration::from_millis(100);
 impl BatchPlace {
     pub(super) fn record(
         &self,
-        verdict: Verdict,
+        result_kind: ResultKind,
         time: Duration,
         affinity: Option<AffinityKey>,
         now: Instant,
     ) {
         let attempt = Attempt {
-            verdict,
+            result_kind,
             access: self.access,
             time,
             affinity,
@@ -38,15 +38,15 @@ impl BatchPlace {
     pub(super) fn record_response(
         self: &Arc<Self>,
         request: &Request,
-        status: Result<u16, Fault>,
+        status: Result<u16, FailureKind>,
         started: Instant,
     ) {
         let (pool, id, affinity, now) = (&self.pool, request.id, request.affinity, Instant::now());
         let time = now - started;
-        let verdict = match mark_repeat(request, pool.judge(id, status, time)) {
+        let result_kind = match mark_repeat(request, pool.judge(id, status, time)) {
             // Bad inputs of one session cannot move to another replica, and a restart would end all other sessions.
-            Verdict::Refusal | Verdict::Failure(_) if request.session().is_some() => Verdict::Neutral,
-            verdict => verdict,
+            ResultKind::Refusal | ResultKind::Failure(_) if request.session().is_some() => ResultKind::Neutral,
+            result_kind => result_kind,
         };
         // The client decides how long a WebSocket lasts, so this time does not show the speed of the replica.
         let work = if pool.has_websockets() {
@@ -54,8 +54,8 @@ impl BatchPlace {
         } else {
             time
         };
-        if verdict != Verdict::Failure(Fault::Timeout) || !pool.has_calls() {
-            return self.record(verdict, work, affinity, now);
+        if result_kind != ResultKind::Failure(FailureKind::Timeout) || !pool.has_calls() {
+            return self.record(result_kind, work, affinity, now);
         }
         // Only a cancelled call shows that the request waited for a callee. The task is too short to need an owner.
         let place = self.clone();
@@ -69,26 +69,26 @@ impl BatchPlace {
 impl Worker {
     /// Counts the end of the process as one failure, if it was running requests.
     pub(crate) fn record_crash(&self) {
-        let (place, verdict) = {
+        let (place, result_kind) = {
             let state = self.state.lock();
             let running = state
                 .batches
                 .iter()
                 .filter(|it| self.has_connections() || it.turns.is_running());
-            let crash = Verdict::Failure(Fault::Crash);
+            let crash = ResultKind::Failure(FailureKind::Crash);
             let requests = running.clone().flat_map(|it| &it.requests).flatten();
-            let verdict = requests.map(|it| mark_repeat(&it.request, crash)).max();
+            let result_kind = requests.map(|it| mark_repeat(&it.request, crash)).max();
             let place = running.map(|it| &it.place).min_by_key(|it| it.access);
-            (place.cloned(), verdict.unwrap_or(crash))
+            (place.cloned(), result_kind.unwrap_or(crash))
         };
         if let Some(place) = place {
-            place.record(verdict, Duration::ZERO, None, Instant::now());
+            place.record(result_kind, Duration::ZERO, None, Instant::now());
         }
     }
 }
 
 impl Pool {
-    /// Adds results from a ring to the verdict of their `batch`, and to the key of the deciding one. `time`: the duration of
+    /// Adds results from a ring to the result of their `batch`, and to the key of the deciding one. `time`: the duration of
     /// the batch so far.
     pub(super) fn judge_results(
         &self,
@@ -101,28 +101,28 @@ impl Pool {
                 || time > self.spec.declared_timeout(request.route) && request.deadline <= Instant::now();
             let status = match ErrorCode::from_wire(item.code).unwrap_or(ErrorCode::Internal) {
                 ErrorCode::Ok if !is_too_late() => Ok(200),
-                ErrorCode::Ok | ErrorCode::Cancelled => Err(Fault::Timeout),
+                ErrorCode::Ok | ErrorCode::Cancelled => Err(FailureKind::Timeout),
                 ErrorCode::Response => Ok(parse_status(&item.payload.prefix(3).to_bytes()).unwrap_or(500)),
                 // For example, the shared memory is full.
                 code if code.is_retryable() => continue,
                 code => Ok(code.http_status()),
             };
-            let verdict = mark_repeat(request, self.judge(request.id, status, time));
-            if verdict > batch.verdict {
+            let result_kind = mark_repeat(request, self.judge(request.id, status, time));
+            if result_kind > batch.result_kind {
                 batch.affinity = request.affinity;
             }
-            batch.verdict = batch.verdict.and(verdict);
+            batch.result_kind = batch.result_kind.and(result_kind);
         }
     }
 
     /// `time`: the time for which the replica had the request.
-    fn judge(&self, request: RequestId, status: Result<u16, Fault>, time: Duration) -> Verdict {
+    fn judge(&self, request: RequestId, status: Result<u16, FailureKind>, time: Duration) -> ResultKind {
         let fault = match status {
-            Ok(101..400) => return Verdict::Success,
-            Ok(408) => Fault::Timeout,
-            Ok(429) if self.has_engines() => return Verdict::Refusal,
-            Ok(status @ 500..) => Fault::Status(status),
-            Ok(_) => return Verdict::Neutral,
+            Ok(101..400) => return ResultKind::Success,
+            Ok(408) => FailureKind::Timeout,
+            Ok(429) if self.has_engines() => return ResultKind::Refusal,
+            Ok(status @ 500..) => FailureKind::Status(status),
+            Ok(_) => return ResultKind::Neutral,
             Err(fault) => fault,
         };
         let timeout = self
@@ -130,18 +130,18 @@ impl Pool {
             .stage(self.stage.stage)
             .map_or(Duration::MAX, |stage| stage.timeout);
         // The request has spent its time in a queue, or its client has left early.
-        let had_no_chance = fault == Fault::Timeout && time < timeout.min(self.spec.longest_timeout()) / 2;
+        let had_no_chance = fault == FailureKind::Timeout && time < timeout.min(self.spec.longest_timeout()) / 2;
         if had_no_chance || self.is_excused(request) {
-            Verdict::Neutral
+            ResultKind::Neutral
         } else {
-            Verdict::Failure(fault)
+            ResultKind::Failure(fault)
         }
     }
 }
 
-fn mark_repeat(request: &Request, verdict: Verdict) -> Verdict {
-    match verdict {
-        Verdict::Failure(_) if request.origin.is_repeat => Verdict::FailedRepeat(request.id),
-        _ => verdict,
+fn mark_repeat(request: &Request, result_kind: ResultKind) -> ResultKind {
+    match result_kind {
+        ResultKind::Failure(_) if request.origin.is_repeat => ResultKind::FailedRepeat(request.id),
+        _ => result_kind,
     }
 }

@@ -14,7 +14,7 @@ const MEMORY: usize = 16;
 const OVERHEAD: f64 = 0.001;
 
 #[derive(Default)]
-pub(super) struct Pace {
+pub(super) struct BatchLatency {
     /// In seconds, like `mean`.
     latest: [f64; SAMPLES],
     mean: f64,
@@ -22,7 +22,7 @@ pub(super) struct Pace {
     last_success: Option<Instant>,
 }
 
-impl Pace {
+impl BatchLatency {
     pub(super) fn record(&mut self, time: Duration, now: Instant) {
         let seconds = time.as_secs_f64() + OVERHEAD;
         self.latest[self.count % SAMPLES] = seconds;

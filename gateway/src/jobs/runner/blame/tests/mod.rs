@@ -1,5 +1,7 @@
 //! Runs the policy for a route with one replica in virtual time.
 
+mod scenarios;
+
 use std::collections::BTreeSet;
 use std::ops::Range;
 
@@ -10,7 +12,7 @@ use super::*;
 
 const TICK: Duration = Duration::from_millis(100);
 const SECOND: u32 = 10;
-const FAULTS: [Fault; 3] = [Fault::Contained, Fault::Spreading, Fault::DeadEngine];
+const SCOPES: [ErrorScope; 3] = [ErrorScope::Contained, ErrorScope::Spreading, ErrorScope::DeadEngine];
 
 /// Times are in ticks.
 struct Route {
@@ -19,7 +21,7 @@ struct Route {
     jobs: usize,
     bad: BTreeSet<usize>,
     /// The effect of a bad job.
-    fault: Fault,
+    fault: ErrorScope,
     /// All jobs that start in this time fail.
     outage: Range<u32>,
     is_cluster: bool,
@@ -31,10 +33,10 @@ struct Route {
 
 struct Running {
     job: usize,
-    record: Option<Record>,
+    record: Option<Suspect>,
     time: Range<u32>,
     revision: Revision,
-    fault: Option<Fault>,
+    fault: Option<ErrorScope>,
 }
 
 struct Ended {
@@ -51,7 +53,7 @@ impl Route {
             slots: [1, 2, 8, 40][seed as usize % 4],
             jobs,
             bad: (0..jobs).filter(|_| rng.random_bool(bad_share)).collect(),
-            fault: Fault::Contained,
+            fault: ErrorScope::Contained,
             outage: 0..0,
             is_cluster: false,
             is_update: false,
@@ -61,7 +63,7 @@ impl Route {
     }
 
     fn run(&mut self) -> Ended {
-        let (zero, mut blame, mut queue) = (Instant::now(), Blame::new(), 0..self.jobs);
+        let (zero, mut blame, mut queue) = (Instant::now(), JobBlame::new(), 0..self.jobs);
         let (mut running, mut failed, mut runs) =
             (Vec::<Running>::new(), BTreeSet::new(), vec![0; self.jobs]);
         let (mut tick, mut dead_until) = (0, 0);
@@ -73,7 +75,7 @@ impl Route {
             }
             let updates = u64::from(tick >= self.outage.start) + u64::from(tick >= self.outage.end);
             let revision = Revision(if self.is_update { updates } else { 0 });
-            let load = Load {
+            let load = RouteLoad {
                 running: running.len(),
                 max_running: self.slots,
                 has_backlog: !queue.is_empty(),
@@ -90,8 +92,8 @@ impl Route {
             for (job, record) in repeats.chain(new.map(|job| (job, None))) {
                 runs[job] += 1;
                 let time = tick..tick + self.rng.random_range(1..5);
-                let fault = (tick < dead_until).then_some(Fault::DeadEngine);
-                let fault = fault.or(self.outage.contains(&tick).then_some(Fault::Contained));
+                let fault = (tick < dead_until).then_some(ErrorScope::DeadEngine);
+                let fault = fault.or(self.outage.contains(&tick).then_some(ErrorScope::Contained));
                 running.push(Running {
                     job,
                     record,
@@ -100,7 +102,7 @@ impl Route {
                     fault,
                 });
             }
-            if self.fault == Fault::Contained && running.is_empty() {
+            if self.fault == ErrorScope::Contained && running.is_empty() {
                 assert!(blame.admits_jobs(self.slots));
             }
             // Nothing happens within a second while so many suspects wait.
@@ -127,11 +129,11 @@ impl Route {
 
     fn inject_faults(&self, running: &mut [Running], tick: u32, dead_until: &mut u32) {
         let is_cause = |it: &Running| it.fault.is_none() && it.time.end == tick && self.bad.contains(&it.job);
-        let spreads = self.fault != Fault::Contained && running.iter().any(is_cause);
+        let spreads = self.fault != ErrorScope::Contained && running.iter().any(is_cause);
         for affected in running.iter_mut().filter(|it| spreads || is_cause(it)) {
             affected.fault = Some(self.fault);
         }
-        if spreads && self.fault == Fault::DeadEngine {
+        if spreads && self.fault == ErrorScope::DeadEngine {
             *dead_until = tick + 15 * SECOND;
         }
     }
@@ -139,8 +141,8 @@ impl Route {
 
 impl Running {
     /// Returns the job if it has failed for good.
-    fn report(self, blame: &mut Blame<usize>, zero: Instant, now: Instant) -> Option<usize> {
-        let run = Run {
+    fn report(self, blame: &mut JobBlame<usize>, zero: Instant, now: Instant) -> Option<usize> {
+        let run = JobRun {
             started: zero + TICK * self.time.start,
             revision: self.revision,
             batch: Some("file"),
@@ -166,7 +168,7 @@ impl Running {
 fn exactly_the_bad_jobs_fail_and_none_runs_often() {
     for seed in 0..120 {
         let mut route = Route::new(seed, 100, [0.01, 0.02, 0.05, 0.1, 0.15][seed as usize % 5]);
-        route.fault = FAULTS[seed as usize % 3];
+        route.fault = SCOPES[seed as usize % 3];
         let ended = route.run();
         assert_eq!(ended.failed, route.bad);
         assert!(ended.runs.iter().all(|&runs| runs <= 7), "{:?}", ended.runs);
@@ -281,17 +283,17 @@ fn few_jobs_outlast_an_outage_that_clients_see_and_notice_its_end() {
 
 #[test]
 fn repeats_are_likely_bad_after_several_bad_jobs_until_one_succeeds_after_two_failures() {
-    let (mut blame, now) = (Blame::<()>::new(), Instant::now());
-    let run = Run {
+    let (mut blame, now) = (JobBlame::<()>::new(), Instant::now());
+    let run = JobRun {
         started: now,
         revision: Revision(1),
         batch: None,
         waited: Duration::ZERO,
         has_batch_succeeded: false,
     };
-    let fail = |blame: &mut Blame<()>, times| {
+    let fail = |blame: &mut JobBlame<()>, times| {
         (0..times).fold(None, |record, _| {
-            blame.judge(run, Fault::Contained, record, 0, now)
+            blame.judge(run, ErrorScope::Contained, record, 0, now)
         })
     };
     let [once, twice, thrice] = [1, 2, 3].map(|times| fail(&mut blame, times).unwrap());

@@ -1,4 +1,13 @@
 //! Decides whether a replica leaves the repeat of a job to the others (ADR 82). Pure.
+//!
+//! A good job that always returns to the same broken replica would fail for good. A replica therefore *diverts* a repeat: it closes
+//! for a moment, so that the repeat moves to another replica or node. It does so in two cases:
+//!
+//! 1. It is in quarantine, and another replica is not. If that one restarts, repeats wait for it, because a bad job may have crashed it.
+//! 2. It has failed three runs in a row, the last of which was a repeat, and another replica has not.
+//!
+//! Among many bad jobs, the second case would keep healthy replicas idle. The gateway then marks repeats as *likely bad*. These
+//! avoid only a replica that has failed a repeat of the same job, or far more runs in a row.
 
 use std::time::Duration;
 
@@ -14,7 +23,7 @@ const RETURN_TIME: Duration = Duration::from_secs(60);
 /// Replaces [`RETURN_TIME`] while that replica restarts. Large models load for minutes, but a start may also never succeed.
 const RESTART_TIME: Duration = Duration::from_secs(1800);
 /// Time for which failed repeats keep others away. It is short, because one bad job may have caused them all.
-const SUSPICION_TIME: Duration = Duration::from_secs(10);
+const FAILING_TIME: Duration = Duration::from_secs(10);
 /// Replaces [`MIN_FAILURES`] for repeats that are likely bad. If 30 % of the jobs are bad, one run in a thousand ends such a series.
 const MIN_FAILURES_AMONG_BAD_JOBS: u32 = 15;
 
@@ -29,47 +38,48 @@ pub(crate) struct Repeat {
 
 /// The state of one replica since its last success.
 #[derive(Default)]
-pub(super) struct Detour {
+pub(super) struct RepeatAvoidance {
     /// The jobs whose repeats have failed, up to [`MIN_FAILURES_AMONG_BAD_JOBS`].
     failed_repeats: Vec<RequestId>,
     /// The number of all failures, as of the last of those repeats.
     failures: u32,
-    suspected_until: Option<Instant>,
-    /// When it was last in doubt and another was not. The last replica to come into doubt therefore takes the repeats.
+    failing_until: Option<Instant>,
+    /// When it was last in quarantine and another replica was not.
     avoided_at: Option<Instant>,
     closed_until: Option<Instant>,
 }
 
-impl Detour {
-    /// `other_failures`: those of other requests since the last success.
+impl RepeatAvoidance {
+    /// `other_failures`: the failures of first runs and of other requests since the last success.
     pub(super) fn record_failed_repeat(&mut self, job: RequestId, other_failures: u32, now: Instant) {
         if self.failures < MIN_FAILURES_AMONG_BAD_JOBS {
             self.failed_repeats.push(job);
             self.failures = other_failures.saturating_add(self.failed_repeats.len() as u32);
         }
         if self.failures >= MIN_FAILURES {
-            self.suspected_until = Some(now + SUSPICION_TIME);
+            self.failing_until = Some(now + FAILING_TIME);
         }
     }
 
-    pub(super) fn is_suspected(&self, now: Instant) -> bool {
-        self.suspected_until > Some(now)
+    /// Returns whether it has recently failed several runs in a row, the last of which was a repeat.
+    pub(super) fn has_failed_recently(&self, now: Instant) -> bool {
+        self.failing_until > Some(now)
     }
 
     /// Returns whether the replica has recently left a repeat to the others, or failed several.
     pub(super) fn needs_others(&self, now: Instant) -> bool {
-        self.is_suspected(now)
+        self.has_failed_recently(now)
             || self
                 .closed_until
-                .is_some_and(|until| now < until + SUSPICION_TIME)
+                .is_some_and(|until| now < until + FAILING_TIME)
     }
 
     pub(super) fn is_avoided(&self) -> bool {
         self.avoided_at.is_some()
     }
 
-    /// Returns whether the replica closes instead of taking a repeat. `has_better`: whether another is not suspected.
-    pub(super) fn begin(
+    /// Returns whether the replica closes instead of taking a repeat. `has_better`: whether another replica has not failed recently.
+    pub(super) fn divert(
         &mut self,
         repeat: Repeat,
         has_better: bool,
@@ -78,7 +88,7 @@ impl Detour {
     ) -> bool {
         let wait = if awaits_restart { RESTART_TIME } else { RETURN_TIME };
         let is_avoided = self.avoided_at.is_some_and(|at| now < at + wait);
-        let closes = is_avoided || has_better && self.is_risky_for(repeat, now);
+        let closes = is_avoided || (has_better && self.is_risky_for(repeat, now));
         self.closed_until = closes.then(|| now + CLOSED_TIME);
         closes
     }
@@ -88,19 +98,16 @@ impl Detour {
         let is_explained = repeat.is_likely_bad
             && self.failures < MIN_FAILURES_AMONG_BAD_JOBS
             && !self.failed_repeats.contains(&repeat.job);
-        self.is_suspected(now) && !is_explained
+        self.has_failed_recently(now) && !is_explained
+    }
+
+    /// Sets whether repeats avoid the replica, because it is in quarantine or ejected while another one is not.
+    pub(super) fn set_avoided(&mut self, is_avoided: bool, now: Instant) {
+        self.avoided_at = is_avoided.then_some(now);
     }
 
     /// Returns when the replica opens again, if it is closed.
-    pub(super) fn review(
-        &mut self,
-        is_in_doubt: bool,
-        has_alternative: bool,
-        now: Instant,
-    ) -> Option<Instant> {
-        if has_alternative {
-            self.avoided_at = is_in_doubt.then_some(now);
-        }
+    pub(super) fn closed_until(&self, now: Instant) -> Option<Instant> {
         self.closed_until.filter(|&until| now < until)
     }
 }

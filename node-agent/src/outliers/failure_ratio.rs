@@ -12,7 +12,7 @@ use tokio::time::Instant;
 /// lasts until the replica has failed.
 const MIN_PERIOD: Duration = Duration::from_secs(2);
 /// How many times as often as the reference a healthy and a flaky replica fail. The score grows above a ratio of about 2.2,
-/// which is more than the [margin](super::suspicion::MARGIN).
+/// which is more than the [margin](super::failure_score::MARGIN).
 const HEALTHY_RATIO: f64 = 1.2;
 const FLAKY_RATIO: f64 = 3.6;
 /// The failures of other nodes arrive late, so one period is weak evidence.
@@ -22,24 +22,24 @@ const EVIDENT_SCORE: f64 = 14.0;
 const MAX_SCORE: f64 = 20.0;
 
 #[derive(Default)]
-pub(super) struct Contrast {
+pub(super) struct FailureRatio {
     score: f64,
     is_evident: bool,
-    period: Option<Period>,
+    period: Option<RatioPeriod>,
 }
 
 /// The start of a period, and the results until then.
 #[derive(Clone, Copy)]
-struct Period {
+struct RatioPeriod {
     start: Instant,
     own: Tally,
     reference: Tally,
 }
 
-impl Contrast {
+impl FailureRatio {
     /// The tallies have all results so far: those of the replica, and those of the others in the reference.
     pub(super) fn update(&mut self, own: Tally, reference: Tally, now: Instant) {
-        let next = Period {
+        let next = RatioPeriod {
             start: now,
             own,
             reference,

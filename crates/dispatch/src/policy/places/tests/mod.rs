@@ -1,3 +1,5 @@
+mod scenarios;
+
 use std::collections::BTreeMap;
 
 use rand::rngs::SmallRng;
