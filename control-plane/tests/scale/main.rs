@@ -1,7 +1,7 @@
 //! Measures one leader with 1000 agents and 1000 autoscaled pipelines: deployments, scaling and the loss of a node.
 //!
 //! The leader is a real process. The agents and the gateway are simulated: they have real connections and reports, but no
-//! workers or clients. Run it with `make scale`. `tests/RESULTS.md` has the results.
+//! workers or clients. Run it with `make scale`. `tests/SUITES.md` has the results.
 
 #![allow(clippy::unwrap_used)]
 
@@ -150,7 +150,7 @@ fn replicas_on(topology: &Topology, node: &NodeId) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes: see tests/RESULTS.md"]
+#[ignore = "takes minutes: see tests/SUITES.md"]
 async fn one_leader_manages_1000_agents_with_10_000_replicas() {
     let mut fleet = Fleet::start(AGENTS).await;
     let spec = |number| pipeline(number, &["first", "last"], REPLICAS);
@@ -186,7 +186,7 @@ async fn one_leader_manages_1000_agents_with_10_000_replicas() {
 
 /// With many agents, sending a change to each of them hides the work for the change itself.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes: see tests/RESULTS.md"]
+#[ignore = "takes minutes: see tests/SUITES.md"]
 async fn deployments_on_20_agents() {
     let mut fleet = Fleet::start(20).await;
     measure_deployments(&mut fleet, |number| pipeline(number, &["only"], 1)).await;

@@ -14,7 +14,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// `FAILOVERS` sets the number of leaders to kill.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes: see tests/RESULTS.md"]
+#[ignore = "takes minutes: see tests/SUITES.md"]
 async fn measure_failover() {
     let count = std::env::var("FAILOVERS")
         .ok()

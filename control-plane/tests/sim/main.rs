@@ -2,7 +2,7 @@
 //! disks are simulated. The tests in `durability`, `failover` and `real_time` use real processes instead.
 //!
 //! Each seed produces one history. `SIM_SEED=7 cargo test -p mosec-control-plane --test sim replay --
-//! --nocapture` shows the history of seed 7. `SIM_MEMBERS=5` uses five members. `tests/RESULTS.md` has the
+//! --nocapture` shows the history of seed 7. `SIM_MEMBERS=5` uses five members. `tests/SUITES.md` has the
 //! commands, results and limits of the long runs.
 #![expect(
     unreachable_pub,

@@ -31,7 +31,7 @@ const AGENT: &str = "agent";
 
 /// `HISTORIES` sets the number of histories.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes: see tests/RESULTS.md"]
+#[ignore = "takes minutes: see tests/SUITES.md"]
 async fn histories_of_real_members_are_linearizable() {
     let env_number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse().ok());
     let (histories, first) = (

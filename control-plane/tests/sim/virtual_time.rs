@@ -138,7 +138,7 @@ const KINDS: [(&str, Setup); 5] = [
 
 /// `SIM_HISTORIES` sets the total number of histories, and `SIM_SEED` the first seed.
 #[test]
-#[ignore = "takes minutes: see tests/RESULTS.md"]
+#[ignore = "takes minutes: see tests/SUITES.md"]
 fn many_histories() {
     let (histories, first) = (
         env_number("SIM_HISTORIES").unwrap_or(5000),
