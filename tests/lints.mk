@@ -14,16 +14,16 @@ check-python: $(VENV)/.test ## run Ruff and mypy
 	$(MYPY)/darwin-tools --platform darwin $(filter crates/provision/%,$(TYPED))
 	MYPYPATH=python-worker/python:tests $(MYPY)/tools --follow-imports=silent $(TYPED)
 	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) \
-	  configs/release/*.py configs/helm/mosec/files/*.py examples/automation/service/*.py bench/figures.py bench/offline.py bench/calls/*.py \
-	  tests/clients/services/*.py bench/starts/*.py $(addprefix bench/,advice.py agreement.py console_overview.py first_commands.py request_cost.py)
-	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/figures.py bench/jobs/*.py bench/report
-	MYPYPATH=python-worker/python:tests:bench $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/tensors/*.py bench/tensors/service/*.py
-	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/figures.py bench/autoscaling/*.py bench/offline.py
-	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/figures.py bench/overload/*.py bench/overload/service/*.py
-	MYPYPATH=python-worker/python:tests:bench $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/hosts/*.py
-	MYPYPATH=python-worker/python:tests:bench $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/fleet/*.py bench/fleet/service/*.py
-	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/figures.py bench/sockets/*.py bench/sockets/service/*.py
-	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/figures.py bench/fine_tunes/*.py $(addprefix examples/lora/,lora_model.py make_adapters.py server.py)
+	  configs/release/*.py configs/helm/mosec/files/*.py examples/automation/service/*.py bench/support/figures.py bench/support/offline.py bench/calls/*.py \
+	  tests/clients/services/*.py bench/starts/*.py bench/monitoring/*.py bench/builds/*.py bench/overhead/request_cost.py
+	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/jobs/*.py bench/report
+	MYPYPATH=python-worker/python:tests:bench:bench/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/tensors/*.py bench/tensors/service/*.py
+	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/autoscaling/*.py bench/support/offline.py
+	MYPYPATH=python-worker/python:tests:bench/inference $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/overload/*.py bench/overload/service/*.py
+	MYPYPATH=python-worker/python:tests:bench/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/hosts/*.py
+	MYPYPATH=python-worker/python:tests:bench:bench/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/fleet/*.py bench/fleet/service/*.py
+	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/sockets/*.py bench/sockets/service/*.py
+	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/fine_tunes/*.py $(addprefix examples/lora/,lora_model.py make_adapters.py server.py)
 	MYPYPATH=python-worker/python $(MYPY)/scripts $(WITHOUT_PACKAGES) examples/tensors/client.py $(addprefix examples/speech/,captions.py realtime_api.py utterances.py)
 	MYPYPATH=python-worker/python:examples $(MYPY)/scripts $(WITHOUT_PACKAGES) --explicit-package-bases --exclude /test_ examples/many_models
 	MYPYPATH=python-worker/python $(MYPY)/tools --follow-imports=silent --explicit-package-bases docs/tools

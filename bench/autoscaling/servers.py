@@ -61,7 +61,7 @@ def start_ray() -> Iterator[Server]:
     prepare_for_ray()
     cpus = keep_idle_processes(MAX_REPLICAS, f"ray.serve,{__name__}")
     os.environ.update(
-        PYTHONPATH=f"{HERE}:{HERE.parent}",  # for these imports
+        PYTHONPATH=f"{HERE}:{HERE.parent}/support",  # for these imports
         RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S="120",  # for the start on a small machine
         RAY_task_events_report_interval_ms="0",  # only the dashboard needs these events
     )

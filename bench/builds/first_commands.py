@@ -13,7 +13,7 @@ import tempfile
 import time
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 LOGS = ROOT / "target/first-commands"
 ANSWER = b"recognized text:"
 # Settings of developers that would change the build or the tests.

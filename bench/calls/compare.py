@@ -70,7 +70,7 @@ def commands(options: argparse.Namespace) -> dict[str, str]:
     for venv in options.builds:
         suffix = f", {venv}" if len(options.builds) > 1 else ""
         servers[f"embedded{suffix}"] = python(venv, "{script}")
-        servers[f"cluster{suffix}"] = python(venv, ROOT / "bench/cluster.py", "{script}")
+        servers[f"cluster{suffix}"] = python(venv, ROOT / "bench/support/cluster.py", "{script}")
     return servers
 
 

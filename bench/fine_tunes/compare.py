@@ -59,7 +59,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as adapters, contextlib.ExitStack() as stack:
         os.environ.update(HF_HUB_OFFLINE="1", OMP_NUM_THREADS="1", TOKENIZERS_PARALLELISM="false")
         os.environ.update(LORA_ADAPTERS=adapters, MODEL_PACKAGES=sysconfig.get_path("purelib"))
-        os.environ["PYTHONPATH"] = f"{HERE}:{HERE.parent}:{ROOT}/examples/lora"
+        os.environ["PYTHONPATH"] = f"{HERE}:{HERE.parent}/support:{ROOT}/examples/lora"
         servers = {
             name: stack.enter_context(RunningServer(command(name, options), SERVICE)) for name in options.servers
         }

@@ -38,7 +38,7 @@ def start_ray(venv: Path, form: str, shape: Shape) -> Iterator[list[str]]:
     """Yields the address of the chain."""
     port = free_port()
     address, flags = f"127.0.0.1:{port}", [f"--port={port}", f"--replicas={shape.places}", f"--form={form}"]
-    with Sandbox(programs=venv.absolute() / "bin", env={"PYTHONPATH": ROOT / "bench"}) as sandbox:
+    with Sandbox(programs=venv.absolute() / "bin", env={"PYTHONPATH": ROOT / "bench/support"}) as sandbox:
         ray = sandbox.spawn("ray", "python", RAY_SERVICE, *flags, start_new_session=True)
         ray.wait_until(
             lambda: fetch(address, b'{"work": 0}').status == 200, "Ray Serve", ignore=(OSError,), timeout=300

@@ -68,7 +68,7 @@ def commands(options: argparse.Namespace) -> dict[str, str]:
     servers |= {name: f"{nginx} {flags}" for name, flags in NGINX_FLAGS.items()}
     for venv in options.builds:
         suffix = f", {venv}" if len(options.builds) > 1 else ""
-        cluster = python(venv, ROOT / "bench/cluster.py", "{script}", "--mtu=1500")
+        cluster = python(venv, ROOT / "bench/support/cluster.py", "{script}", "--mtu=1500")
         servers |= {f"cluster{suffix}": cluster, f"cluster without UDP{suffix}": f"{cluster} --drop-udp"}
     return servers
 

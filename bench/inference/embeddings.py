@@ -147,7 +147,7 @@ def commands(options: argparse.Namespace) -> dict[str, str]:
             "two workers": f"env WORKERS=2 {embedded}",
             "two workers, threads for all processors": f"env WORKERS=2 OMP_NUM_THREADS={all_threads()} {embedded}",
         }
-    cluster = shlex.join([sys.executable, str(ROOT / "bench/cluster.py"), "{script}", "--port={port}"])
+    cluster = shlex.join([sys.executable, str(ROOT / "bench/support/cluster.py"), "{script}", "--port={port}"])
     servers = {name: {"embedded": embedded, "cluster": cluster}[name] for name in options.servers}
     tuning = [f"BATCH_SIZE={CLIENTS}", f"ENCODE_SIZE={min(options.model_batch_sizes)}"]
     for peer in filter(vars(options).get, ["mosec", "litserve"]):
@@ -158,7 +158,7 @@ def commands(options: argparse.Namespace) -> dict[str, str]:
 
 
 def peer_command(options: argparse.Namespace, peer: str, *variables: str) -> str:
-    program = [getattr(options, peer), str(ROOT / "bench/embed_peers.py")]
+    program = [getattr(options, peer), str(ROOT / "bench/inference/embed_peers.py")]
     flags = ["--address=127.0.0.1", "--port={port}", "--timeout=600000"]
     packages = f"MODEL_PACKAGES={sysconfig.get_path('purelib')}"
     return shlex.join(["env", f"PEER={peer}", packages, *variables, *program, *flags])

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from figures import spread, table
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 sys.path.append(str(ROOT / "tests"))
 import kit  # noqa: E402
 
@@ -103,7 +103,8 @@ def measure(cluster: kit.Cluster, name: str, clients: int, seconds: int = SECOND
     """Returns the figures of wrk, and the status of the pipeline shortly before wrk ends."""
     request = cluster.directory / "request"
     request.write_text("1")
-    command = ["wrk", "-t1", f"-c{clients}", f"-d{seconds}s", f"-s{ROOT}/bench/post.lua", f"{cluster.url}/{name}"]
+    script = ROOT / "bench/support/post.lua"
+    command = ["wrk", "-t1", f"-c{clients}", f"-d{seconds}s", f"-s{script}", f"{cluster.url}/{name}"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, env=os.environ | {"REQUEST_FILE": str(request)}) as wrk:
         time.sleep(seconds - 0.3)
         status = cluster.json("status", name)["pipelines"][-1]

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from cluster import running
 
-BENCH = Path(__file__).resolve().parent
+BENCH = Path(__file__).resolve().parents[1]
 sys.path.append(str(BENCH.parent / "tests"))
 import kit  # noqa: E402
 
@@ -81,7 +81,7 @@ def measure(clients: int, rounds: int) -> dict[str, list[Figures]]:
 def run_wrk(cluster: kit.Cluster, url: str, clients: int) -> Figures:
     """The script sends the requests of each thread to another gateway."""
     (cluster.directory / "request").write_text("1")
-    flags = [f"-t{GATEWAYS}", f"-c{clients * GATEWAYS}", f"-d{WRK_SECONDS}s", "-s", BENCH / "post.lua"]
+    flags = [f"-t{GATEWAYS}", f"-c{clients * GATEWAYS}", f"-d{WRK_SECONDS}s", "-s", BENCH / "support/post.lua"]
     output = cluster.run("wrk", *flags, url, env={"REQUEST_FILE": "request"}).stdout
     result = json.loads(output.partition("RESULT ")[2])
     assert result["bad_status"] + result["broken"] == 0, output

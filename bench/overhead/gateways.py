@@ -12,7 +12,6 @@ import sys
 import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import NamedTuple
 
 from cluster import AGENT_ADDRESS, running
@@ -85,7 +84,7 @@ def compare_steady_load(options: argparse.Namespace) -> None:
 
 
 def measure(gateways: int, connections: int, seconds: float) -> Result:
-    script = Path(__file__).with_name("cluster.py")
+    script = ROOT / "bench/support/cluster.py"
     command = shlex.join([sys.executable, str(script), "{script}", "--port", "{port}", "--gateways", str(gateways)])
     with RunningServer(command, WORKLOAD) as server:
         server.wait_until_ready()

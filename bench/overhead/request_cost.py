@@ -42,7 +42,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=15, help="turns of one second for each server")
     options = parser.parse_args()
     commands = {"MOSEC": [options.mosec]} if options.mosec else {}
-    commands |= {python: [python, str(ROOT / "bench/cluster.py")] for python in options.pythons}
+    commands |= {python: [python, str(ROOT / "bench/support/cluster.py")] for python in options.pythons}
     for service in options.services:
         compare(commands, service, options.connections or CONNECTIONS.get(service, 1), options.rounds)
 

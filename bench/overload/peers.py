@@ -29,7 +29,7 @@ BATCH_SIZE = 8
 PATIENCE = 3
 SWEEP_LOAD = 2
 RAY = ROOT / "target/autoscaling-venv"
-SERVICE = Workload("bench/embed_peers.py", (1,), lambda _: (b'["warm-up"]', None))
+SERVICE = Workload("bench/inference/embed_peers.py", (1,), lambda _: (b'["warm-up"]', None))
 
 
 class Server(NamedTuple):

@@ -16,13 +16,13 @@ class Part(NamedTuple):
 _REFERENCE = "target/reference-venv/bin/python"
 _RAY = "--ray target/autoscaling-venv"
 _JOBS = "target/jobs-venv/bin/python bench/jobs/compare.py {wheel} --parts"
-_EMBEDDINGS = "{models}/bin/python bench/embeddings.py"
+_EMBEDDINGS = "{models}/bin/python bench/inference/embeddings.py"
 _TENSORS = "target/tensors-venv/bin/python bench/tensors/compare.py {wheel} --parts"
 _PYTHON = "{wheel}/bin/python"
 _TOOLS = "{tools}/bin/python"
 _RUN = (
-    f"{_TOOLS} bench/run.py --mosec {_REFERENCE} --fastapi {_REFERENCE} --embedded {_TOOLS} "
-    f"--cluster '{_TOOLS} bench/cluster.py {{script}} --port {{port}}' --services"
+    f"{_TOOLS} bench/support/run.py --mosec {_REFERENCE} --fastapi {_REFERENCE} --embedded {_TOOLS} "
+    f"--cluster '{_TOOLS} bench/support/cluster.py {{script}} --port {{port}}' --services"
 )
 _ONCE = "--rounds 1 --seconds 1"
 _THRICE = "--rounds 3 --seconds 3"
@@ -92,13 +92,13 @@ PARTS = {
     "sockets": Part(
         f"{_TOOLS} bench/sockets/compare.py", 310, "--rounds 3 --seconds 4", "--connections 20 --seconds 1"
     ),
-    "advice": Part(f"{_PYTHON} bench/advice.py", 115, smoke="--only long-window"),
-    "instructions": Part(f"{_PYTHON} bench/instructions.py {_PYTHON}", 90, "--rounds 3", "--rounds 1"),
-    "generation": Part(f"{_TOOLS} bench/generation.py", 70, "--seconds 40", "--seconds 1 --layers 1"),
+    "advice": Part(f"{_PYTHON} bench/monitoring/advice.py", 115, smoke="--only long-window"),
+    "instructions": Part(f"{_PYTHON} bench/overhead/instructions.py {_PYTHON}", 90, "--rounds 3", "--rounds 1"),
+    "generation": Part(f"{_TOOLS} bench/inference/generation.py", 70, "--seconds 40", "--seconds 1 --layers 1"),
     "stages": Part(f"{_RUN} stages events --quick", 55, "--rounds 3 --seconds 2", _ONCE),
-    "gateways": Part(f"{_PYTHON} bench/gateways.py", 65, _THRICE, "--only burst --bursts 1 --gateways 2"),
+    "gateways": Part(f"{_PYTHON} bench/overhead/gateways.py", 65, _THRICE, "--only burst --bursts 1 --gateways 2"),
     "link": Part(
-        f"{_PYTHON} bench/request_cost.py --mosec {_REFERENCE} {_PYTHON}",
+        f"{_PYTHON} bench/overhead/request_cost.py --mosec {_REFERENCE} {_PYTHON}",
         30,
         "--rounds 3",
         "--services echo --rounds 1",

@@ -11,6 +11,8 @@ from pathlib import Path
 from . import ROOT
 
 _STOP_SECONDS = 30
+# Directories from which the parts import modules.
+_IMPORTED = ("bench", "bench/support", "bench/inference", "tests")
 
 
 class Results:
@@ -54,7 +56,7 @@ class Results:
 
 
 def _run(command: list[str], output: Path, log: Path, timeout: float) -> bool:
-    env = os.environ | {"PYTHONPATH": f"{ROOT}/bench:{ROOT}/tests"}
+    env = os.environ | {"PYTHONPATH": os.pathsep.join(str(ROOT / directory) for directory in _IMPORTED)}
     with output.open("w") as stdout, log.open("a") as stderr:
         print("$", shlex.join(command), file=stderr, flush=True)
         process = subprocess.Popen(command, cwd=ROOT, env=env, stdout=stdout, stderr=stderr, start_new_session=True)

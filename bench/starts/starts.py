@@ -94,7 +94,7 @@ def deploy(cluster: Cluster, form: str, replicas: int = 1, **settings: str) -> s
 
 def start_ray(cluster: Cluster, venv: Path, spares: int) -> str:
     """Returns the URL. Ray gets the files of the same libraries, after its own packages."""
-    paths = [HERE.parent, *venv.glob("lib/python*/site-packages"), Path(psutil.__file__).parents[1]]
+    paths = [HERE.parent / "support", *venv.glob("lib/python*/site-packages"), Path(psutil.__file__).parents[1]]
     command = [venv / "bin/python", HERE / "ray_model.py", MODEL, f"--port={RAY_PORT}", f"--spares={spares}"]
     ray = cluster.spawn("ray", *command, env={"PYTHONPATH": os.pathsep.join(map(str, paths))}, start_new_session=True)
     ray.wait_until(lambda: "accepts requests" in ray.output, "Ray Serve", timeout=300)

@@ -12,7 +12,7 @@ from pathlib import Path
 # Names the namespace that `leave_network` has created.
 VARIABLE = "BENCH_NETWORK"
 NAMESPACE = "/proc/self/ns/net"
-RAY_HOME = Path(__file__).resolve().parents[1] / "target/ray-home"
+RAY_HOME = Path(__file__).resolve().parents[2] / "target/ray-home"
 
 
 def has_left_network() -> bool:

@@ -30,7 +30,7 @@ from typing import NamedTuple
 
 from figures import spread, table
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 MIB = 1 << 20
 # Maps a text in a process's command line to the part of the server that the process belongs to. Other processes are
 # called `main`.
@@ -249,7 +249,7 @@ def commands(options: argparse.Namespace, service: str) -> dict[str, str]:
     if options.axum and service == "upload":
         servers["axum"] = shlex.quote(options.axum) + " {port}"
     if options.fastapi and service in FASTAPI_SERVICES:
-        script = str(ROOT / "bench/fastapi_server.py")
+        script = str(ROOT / "bench/overhead/fastapi_server.py")
         servers["fastapi"] = shlex.join([options.fastapi, script, service, "--port", "{port}"])
     ours = {}
     if options.embedded:
@@ -421,7 +421,7 @@ def measure(server: RunningServer, connections: int, seconds: float) -> Sample:
 def run_wrk(server: RunningServer, connections: int, seconds: float, gateways: int = 1) -> dict[str, float]:
     """Returns the results of wrk, and the peak memory of the server meanwhile."""
     command = ["wrk", f"-t{gateways}", f"-c{connections}", f"-d{max(1, round(seconds))}s", "--timeout", "10s"]
-    command += ["-s", str(ROOT / "bench/post.lua"), server.url]
+    command += ["-s", str(ROOT / "bench/support/post.lua"), server.url]
     with tempfile.NamedTemporaryFile() as request:
         request.write(server.request)
         request.flush()

@@ -39,7 +39,7 @@ test-gpu: ## test a wheel on NVIDIA GPUs, without a network: WHEEL=FILE PYTHON=/
 	@$(PYTHON) -m venv --clear --without-pip target/gpu-venv
 	@$(PYTHON) -c 'import sys; print(*sys.path[1:], sep="\n")' >"$$(echo target/gpu-venv/lib/*/site-packages)/host.pth"
 	@target/gpu-venv/bin/python -m $(PIP_INSTALL) --no-index --ignore-installed "$(WHEEL)"
-	@PYTHONPATH=$(CURDIR)/tests:$(CURDIR)/bench target/gpu-venv/bin/python tests/gpu/check.py
+	@PYTHONPATH=$(CURDIR)/tests target/gpu-venv/bin/python tests/gpu/check.py
 
 dist/release/SHA256SUMS:
 	@echo "dist/release has no complete release: run \`make release\` first" >&2; exit 1

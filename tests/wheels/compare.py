@@ -1,4 +1,4 @@
-"""Compares the speed of two wheels in one interleaved run, with the services and the method of bench/run.py."""
+"""Compares the speed of two wheels in one interleaved run, with the services and the method of bench/support/run.py."""
 
 import argparse
 import shlex
@@ -12,7 +12,7 @@ from run import ROOT, WORKLOADS, RunningServer, Samples, format_table, measure, 
 
 # Connections by service. Small requests depend on the allocator, and large ones on copying and, in a cluster, on TLS.
 LOADS = {"echo": 64, "transfer": 8, "events": 16}
-MODES = {"standalone": "{script}", "on a cluster": shlex.quote(str(ROOT / "bench/cluster.py")) + " {script}"}
+MODES = {"standalone": "{script}", "on a cluster": shlex.quote(str(ROOT / "bench/support/cluster.py")) + " {script}"}
 
 
 def compare(commands: dict[str, str], service: str, rounds: int, seconds: float) -> str:
