@@ -45,7 +45,7 @@ test: ## run the main tests
 	@$(CHECK_TOOLS)
 	@$(MAKE) --no-print-directory --silent --jobs=2 $(VENV)/.test build-tests
 ifdef MACOS
-	@echo "== leaving out test-tensors and the tests in tests/skips/linux_only.txt, which need Linux"
+	@echo "== leaving out test-tensors and the tests in tests/support/skips/linux_only.txt, which need Linux"
 # By default, a process may open 256 files, and the temporary directory is behind a link and too long for sockets.
 	@ulimit -Sn 10240; TMPDIR=/private/tmp $(MAKE) --no-print-directory test-python test-rust
 else

@@ -44,7 +44,11 @@ STEPS = [
         f"{MAKE} target/{{clients-venv,tensors-venv,llama-env,seaweedfs-env}}/.installed target/triton-venv/.complete",
         ("downloads",),
     ),
-    Step("install-prometheus", "make .venv/.test && .venv/bin/python tests/observability/promtool.py", ("downloads",)),
+    Step(
+        "install-prometheus",
+        "make .venv/.test && .venv/bin/python tests/features/observability/promtool.py",
+        ("downloads",),
+    ),
     Step("install-npm", f"{MAKE} {{web,docs/tools/site}}/node_modules/.installed", ("packages",)),
     Step("install-docker", ".ci/docker", ("packages",)),
     Step("install-kubernetes", ".ci/kubernetes --install", ("install-docker", "downloads")),
@@ -111,7 +115,7 @@ def main() -> int:
     names = options.names
     if unknown := [name for name in names if name not in steps]:
         parser.error(f"there is no step {unknown[0]!r}. {listing}")
-    allowed_skips, logs = Path("tests/skips/allowed.txt"), Path("target/ci")
+    allowed_skips, logs = Path("tests/support/skips/allowed.txt"), Path("target/ci")
     if names:
         return run([replace(steps[name], after=(), share=100) for name in names], None, allowed_skips)
     omitted = set() if options.all else EXTRA_STEPS

@@ -26,25 +26,25 @@ bench-calls: $(if $(MEASURE),,install-wheel) target/autoscaling-venv/.installed 
 	PYTHONPATH=bench/support $(PYTHON) bench/calls/compare.py --ray target/autoscaling-venv $(or $(MEASURE),$(VENV)) $(CALLS_ARGS)
 
 bench-sockets: $(VENV)/.test install-wheel $(REFERENCE)/.installed ## hold 1,000 WebSockets that call a batched model, beside FastAPI
-	PYTHONPATH=bench/support:tests $(BIN)/python bench/sockets/compare.py $(SOCKETS_ARGS)
+	PYTHONPATH=bench/support:tests/support $(BIN)/python bench/sockets/compare.py $(SOCKETS_ARGS)
 
 bench-tensors: $(if $(MEASURE),,install-wheel) $(TENSORS)/.installed $(TRITON)/.complete ## compare tensors over HTTP and gRPC with Triton, and the ONNX worker with ONNX Runtime alone
-	PYTHONPATH=bench:bench/support:tests $(TENSORS)/bin/python bench/tensors/compare.py $(or $(MEASURE),$(VENV)) $(TENSORS_ARGS)
+	PYTHONPATH=bench:bench/support:tests/support $(TENSORS)/bin/python bench/tensors/compare.py $(or $(MEASURE),$(VENV)) $(TENSORS_ARGS)
 
 bench-overload: $(if $(MEASURE),,install-wheel) ## measure the answers in time under overload, for services of many shapes
-	PYTHONPATH=bench/support:tests $(PYTHON) bench/overload/shapes.py $(or $(MEASURE),$(VENV)) $(OVERLOAD_ARGS)
+	PYTHONPATH=bench/support:tests/support $(PYTHON) bench/overload/shapes.py $(or $(MEASURE),$(VENV)) $(OVERLOAD_ARGS)
 
 bench-overload-plot: $(if $(MEASURE),,install-wheel) $(patsubst %,target/%-venv/.installed,autoscaling models reference) ## overload a real model, beside MOSEC, LitServe and Ray Serve (needs unshare and ip)
 	PYTHONPATH=bench/support:bench/inference $(MODELS)/bin/python bench/overload/peers.py $(or $(MEASURE),$(VENV)) $(OVERLOAD_ARGS)
 
 bench-fleet: $(if $(MEASURE),,$(VENV)/.test install-wheel) $(if $(WITH_RAY),target/autoscaling-venv/.installed) ## compare clusters of many shapes with their capacity and an ideal queue; WITH_RAY=1 adds Ray Serve (needs unshare and ip)
-	PYTHONPATH=bench:bench/support:tests $(PYTHON) bench/fleet/compare.py $(or $(MEASURE),$(VENV)) $(if $(WITH_RAY),--ray target/autoscaling-venv) $(FLEET_ARGS)
+	PYTHONPATH=bench:bench/support:tests/support $(PYTHON) bench/fleet/compare.py $(or $(MEASURE),$(VENV)) $(if $(WITH_RAY),--ray target/autoscaling-venv) $(FLEET_ARGS)
 
 bench-advice: $(if $(MEASURE),,install-wheel) ## plant four problems, and measure the effect of the advice of `mosectl status` (needs wrk)
 	PYTHONPATH=bench/support $(or $(MEASURE),$(VENV))/bin/python bench/monitoring/advice.py
 
 bench-console: $(VENV)/.test $(if $(MEASURE),,install-wheel) ## measure how soon the console is usable with 1,000 pipelines (needs Chromium)
-	PYTHONPATH=tests:tests/web $(BIN)/python bench/monitoring/console_overview.py $(or $(MEASURE),$(VENV)) $(CONSOLE_ARGS)
+	PYTHONPATH=tests/support:tests/features/web $(BIN)/python bench/monitoring/console_overview.py $(or $(MEASURE),$(VENV)) $(CONSOLE_ARGS)
 
 bench-gateways: $(if $(MEASURE),,install-wheel) ## compare the batches with one gateway and with several (needs wrk)
 	PYTHONPATH=bench/support $(or $(MEASURE),$(VENV))/bin/python bench/overhead/gateways.py $(GATEWAYS_ARGS)
@@ -53,37 +53,37 @@ bench-agreement: $(if $(MEASURE),,install-wheel) ## check that the console, `sta
 	PYTHONPATH=bench/support $(or $(MEASURE),$(VENV))/bin/python bench/monitoring/agreement.py $(AGREEMENT_ARGS)
 
 bench-starts: $(if $(MEASURE),,$(MODELS)/.wheel) target/autoscaling-venv/.installed ## measure starts and memory with `preload`, beside Ray Serve (needs unshare and ip)
-	PYTHONPATH=bench/support:tests $(or $(MEASURE),$(MODELS))/bin/python bench/starts/starts.py --ray target/autoscaling-venv $(STARTS_ARGS)
+	PYTHONPATH=bench/support:tests/support $(or $(MEASURE),$(MODELS))/bin/python bench/starts/starts.py --ray target/autoscaling-venv $(STARTS_ARGS)
 
 bench-fine-tunes: $(if $(MEASURE),,$(MODELS)/.wheel) target/autoscaling-venv/.installed ## compare 40 LoRA adapters with Ray Serve's multiplexing (needs unshare and ip)
-	PYTHONPATH=bench/support:tests $(or $(MEASURE),$(MODELS))/bin/python bench/fine_tunes/compare.py $(FINE_TUNES_ARGS)
+	PYTHONPATH=bench/support:tests/support $(or $(MEASURE),$(MODELS))/bin/python bench/fine_tunes/compare.py $(FINE_TUNES_ARGS)
 
 bench-jobs: $(if $(MEASURE),,install-wheel) target/jobs-venv/.installed $(MODELS)/.installed ## measure bulk work, and compare jobs with Celery (needs redis-server)
-	PYTHONPATH=bench/support:tests target/jobs-venv/bin/python bench/jobs/compare.py $(or $(MEASURE),$(VENV)) $(JOBS_ARGS)
+	PYTHONPATH=bench/support:tests/support target/jobs-venv/bin/python bench/jobs/compare.py $(or $(MEASURE),$(VENV)) $(JOBS_ARGS)
 
 bench-sharing: $(if $(MEASURE),,install-wheel) ## measure how bulk work and clients share a model
-	PYTHONPATH=tests $(or $(MEASURE),$(VENV))/bin/python bench/jobs/sharing.py $(SHARING_ARGS)
+	PYTHONPATH=tests/support $(or $(MEASURE),$(VENV))/bin/python bench/jobs/sharing.py $(SHARING_ARGS)
 
 bench-large: $(if $(MEASURE),,install-wheel) ## measure a gateway's memory and the latency of small requests beside four videos (needs curl)
-	PYTHONPATH=tests $(PYTHON) bench/overhead/large_files.py $(or $(MEASURE),$(VENV)) $(LARGE_ARGS)
+	PYTHONPATH=tests/support:tests/features $(PYTHON) bench/overhead/large_files.py $(or $(MEASURE),$(VENV)) $(LARGE_ARGS)
 
 bench-hosts: $(if $(MEASURE),,install-wheel) $(REFERENCE)/.installed target/autoscaling-venv/.installed ## compare the cluster with MOSEC behind nginx, as if on two hosts (needs wrk, nginx, unshare and ip)
-	PYTHONPATH=bench/support:tests $(PYTHON) bench/hosts/compare.py --mosec $(REFERENCE) --ray target/autoscaling-venv $(or $(MEASURE),$(VENV)) $(HOSTS_ARGS)
+	PYTHONPATH=bench/support:tests/support $(PYTHON) bench/hosts/compare.py --mosec $(REFERENCE) --ray target/autoscaling-venv $(or $(MEASURE),$(VENV)) $(HOSTS_ARGS)
 
 bench-link: $(if $(MEASURE),,install-wheel) $(REFERENCE)/.installed ## count the packets, system calls and wake-ups of a request (needs wrk and strace)
 	PYTHONPATH=bench/support $(PYTHON) bench/overhead/request_cost.py --mosec $(REFERENCE)/bin/python $(addsuffix /bin/python,$(or $(MEASURE),$(VENV))) $(LINK_ARGS)
 
 bench-release: dist/release/SHA256SUMS wheel ## compare the speed of the wheels of `make release` and `make wheel` (needs wrk)
-	PYTHONPATH=bench/support $(PYTHON) tests/wheels/compare.py dist/*.whl dist/release/*_$$(uname -m).whl $(COMPARE_ARGS)
+	PYTHONPATH=bench/support $(PYTHON) tests/environments/wheels/compare.py dist/*.whl dist/release/*_$$(uname -m).whl $(COMPARE_ARGS)
 
 bench-first-run: ## time `make demo` and `make test` in new clones, as with FIRST_RUN_ARGS="OLD_COMMIT HEAD"
 	$(PYTHON) bench/builds/first_commands.py $(or $(FIRST_RUN_ARGS),HEAD)
 
 bench-soak: $(if $(MEASURE),,install-wheel) ## show the memory of each daemon during 30 minutes of random operations and faults
-	PYTHONPATH=tests $(PYTHON) bench/resilience/soak.py $(or $(MEASURE),$(VENV)) $(SOAK_ARGS)
+	PYTHONPATH=tests/support $(PYTHON) bench/resilience/soak.py $(or $(MEASURE),$(VENV)) $(SOAK_ARGS)
 
 bench-agent-kill: $(if $(MEASURE),,install-wheel) ## measure the latency that a killed agent adds, or compare it with MEASURE="VENV VENV"
-	PYTHONPATH=tests $(PYTHON) bench/resilience/agent_kill.py $(or $(MEASURE),$(VENV))
+	PYTHONPATH=tests/support $(PYTHON) bench/resilience/agent_kill.py $(or $(MEASURE),$(VENV))
 
 scale: ## measure one leader with 1000 simulated agents and 1000 autoscaled pipelines
 	$(CARGO) test --release -p mosec-control-plane --test scale -- --ignored --nocapture --test-threads 1

@@ -39,7 +39,7 @@ $(TOOLS)/.installed: requirements/tools.txt
 	@$(@D)/bin/$(PIP_INSTALL) --require-hashes -r $<
 	@touch $@
 
-# tests/compat starts hundreds of processes that may not save bytecode.
+# tests/ecosystem/compat starts hundreds of processes that may not save bytecode.
 $(REFERENCE)/.installed: UV_INSTALL += --compile-bytecode
 # Installing pip takes seconds, and no agent runs it in these environments.
 $(REFERENCE)/.installed $(patsubst %,target/%-venv/.installed,clients docs recipes tensors triton): VENV_OPTIONS := --without-pip

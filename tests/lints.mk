@@ -2,8 +2,8 @@
 
 # Each run of mypy has its own cache, because other options would make a shared one invalid.
 MYPY := $(BIN)/mypy --strict --cache-dir .mypy_cache
-TYPED := .ci/*.py crates/provision/python/mosec_installer crates/provision/python/mosec_downloader tests/skips/skip_guard.py \
-  $(shell find tests/kit tests/releases bench/resilience -name '*.py' ! -name 'test_*' ! -name conftest.py)
+TYPED := .ci/*.py crates/provision/python/mosec_installer crates/provision/python/mosec_downloader tests/support/skips/skip_guard.py \
+  $(shell find tests/support/kit tests/releases bench/resilience -name '*.py' ! -name 'test_*' ! -name conftest.py)
 # For code whose packages are in other environments.
 WITHOUT_PACKAGES := --follow-imports=silent --ignore-missing-imports
 
@@ -12,18 +12,18 @@ check-python: $(VENV)/.test ## run Ruff and mypy
 	$(BIN)/mypy --config-file python-worker/pyproject.toml
 	$(BIN)/mypy --config-file python-worker/pyproject.toml --platform darwin --cache-dir .mypy_cache/darwin
 	$(MYPY)/darwin-tools --platform darwin $(filter crates/provision/%,$(TYPED))
-	MYPYPATH=python-worker/python:tests $(MYPY)/tools --follow-imports=silent $(TYPED)
-	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) \
+	MYPYPATH=python-worker/python:tests:tests/support:tests/features $(MYPY)/tools --follow-imports=silent $(TYPED)
+	MYPYPATH=python-worker/python:tests/support $(MYPY)/scripts $(WITHOUT_PACKAGES) \
 	  configs/release/*.py configs/helm/mosec/files/*.py examples/automation/service/*.py bench/support/figures.py bench/support/offline.py bench/calls/*.py \
-	  tests/clients/services/*.py bench/starts/*.py bench/monitoring/*.py bench/builds/*.py bench/overhead/request_cost.py
-	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/jobs/*.py bench/report
-	MYPYPATH=python-worker/python:tests:bench:bench/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/tensors/*.py bench/tensors/service/*.py
-	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/autoscaling/*.py bench/support/offline.py
-	MYPYPATH=python-worker/python:tests:bench/inference $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/overload/*.py bench/overload/service/*.py
-	MYPYPATH=python-worker/python:tests:bench/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/hosts/*.py
-	MYPYPATH=python-worker/python:tests:bench:bench/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/fleet/*.py bench/fleet/service/*.py
-	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/sockets/*.py bench/sockets/service/*.py
-	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/fine_tunes/*.py $(addprefix examples/lora/,lora_model.py make_adapters.py server.py)
+	  tests/ecosystem/clients/services/*.py bench/starts/*.py bench/monitoring/*.py bench/builds/*.py bench/overhead/request_cost.py
+	MYPYPATH=python-worker/python:tests/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/jobs/*.py bench/report
+	MYPYPATH=python-worker/python:tests/support:bench:bench/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/tensors/*.py bench/tensors/service/*.py
+	MYPYPATH=python-worker/python:tests/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/autoscaling/*.py bench/support/offline.py
+	MYPYPATH=python-worker/python:tests/support:bench/inference $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/overload/*.py bench/overload/service/*.py
+	MYPYPATH=python-worker/python:tests/support:bench/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/hosts/*.py
+	MYPYPATH=python-worker/python:tests/support:bench:bench/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/fleet/*.py bench/fleet/service/*.py
+	MYPYPATH=python-worker/python:tests/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/sockets/*.py bench/sockets/service/*.py
+	MYPYPATH=python-worker/python:tests/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/fine_tunes/*.py $(addprefix examples/lora/,lora_model.py make_adapters.py server.py)
 	MYPYPATH=python-worker/python $(MYPY)/scripts $(WITHOUT_PACKAGES) examples/tensors/client.py $(addprefix examples/speech/,captions.py realtime_api.py utterances.py)
 	MYPYPATH=python-worker/python:examples $(MYPY)/scripts $(WITHOUT_PACKAGES) --explicit-package-bases --exclude /test_ examples/many_models
 	MYPYPATH=python-worker/python $(MYPY)/tools --follow-imports=silent --explicit-package-bases docs/tools
@@ -33,7 +33,7 @@ check-rust: ## run rustfmt and Clippy
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 
 check-macos: target/macos-env/.installed target/release-venv/.installed ## compile for macOS, and link with FULL=1 (needs micromamba, so `make check` omits it)
-	MOSEC_TEST_PACKAGE="$(PACKAGE)" target/release-venv/bin/$(PYTEST) tests/macos
+	MOSEC_TEST_PACKAGE="$(PACKAGE)" target/release-venv/bin/$(PYTEST) tests/environments/macos
 
 check-rustdoc: ## check the documentation of the crates
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" \

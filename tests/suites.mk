@@ -20,7 +20,7 @@ NEXTEST := $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo $(CARGO) n
 # Long tests are in modules with the name `long`. Both runners accept this option.
 SKIP_LONG := $(if $(FULL),,--skip ::long::)
 # The Rust tests of features that the portable code lacks.
-LINUX_ONLY := $(addprefix --skip ,$(shell awk '/^[a-z0-9_:]+  / { print $$1 }' tests/skips/linux_only.txt))
+LINUX_ONLY := $(addprefix --skip ,$(shell awk '/^[a-z0-9_:]+  / { print $$1 }' tests/support/skips/linux_only.txt))
 SKIP_LINUX_ONLY = $(if $(filter Darwin 1,$(shell uname) $(MOSEC_TEST_PORTABLE)),$(LINUX_ONLY))
 
 test-slow: test-docs test-cluster test-timing test-examples test-compat test-generation test-hosts test-releases test-behavior test-portable
@@ -28,7 +28,7 @@ test-slow: test-links test-recipes test-web test-calls test-jobs test-python-slo
 
 test-python: wheel-dev $(if $(FULL),target/plasma-venv/.wheel-dev) ## test the Python package
 	$(BIN)/stubtest mosec._native
-	$(BIN)/$(PYTEST) $(PARALLEL) 6 python-worker/tests tests/kit tests/skips -m 'not slow'
+	$(BIN)/$(PYTEST) $(PARALLEL) 6 python-worker/tests tests/support/kit tests/support/skips -m 'not slow'
 	$(if $(FULL),target/plasma-venv/bin/$(PYTEST) python-worker/tests/test_mixins.py -k plasma)
 
 test-python-slow: wheel-dev target/python-env/.installed $(if $(FULL),target/newest-venv/.wheel-dev) ## test the Python package with clusters, engines and other interpreters
@@ -57,7 +57,7 @@ endif
 # Triton does not run on every machine. The tests that need it then skip, except in CI.
 test-tensors: $(TENSORS)/.wheel-dev ## test the Open Inference Protocol with real clients, and compare with Triton
 	@$(MAKE) --no-print-directory --silent $(TRITON)/.complete || echo "== cannot install Triton here, so its tests will skip"
-	$(TENSORS)/bin/$(PYTEST) tests/tensors
+	$(TENSORS)/bin/$(PYTEST) tests/features/tensors
 
 test-cluster: wheel-dev programs ## test simulated and real clusters, with failures and restarts under load
 	$(if $(NEXTEST),$(NEXTEST) --profile cluster,$(CARGO) test --workspace --tests) -- $(SKIP_LONG) $(SKIP_LINUX_ONLY)
@@ -66,7 +66,7 @@ test-timing: wheel-dev programs ## test the promises about time, which needs a q
 	sync  # The logs of the members would wait for the disk while it writes the files of earlier commands.
 	$(if $(NEXTEST),$(NEXTEST) --profile timing,@echo "== without nextest, test-cluster includes these tests")
 
-# Tests of tests/cluster for one response to each request, kills, updates, authentication and pauses.
+# Tests of tests/features/cluster for one response to each request, kills, updates, authentication and pauses.
 WITHOUT_UDP := retries::no_request_fails updates::quick:: certificates::only_the_http_port pauses::no_stream_or_request_fails
 ifdef FULL
 WITHOUT_UDP := faults:: soak:: retries:: streams:: generators:: engines::streams updates:: rollout:: pauses:: security::agents \
@@ -74,18 +74,18 @@ WITHOUT_UDP := faults:: soak:: retries:: streams:: generators:: engines::streams
 endif
 
 test-links: wheel-dev programs ## test clusters in a network without UDP, and a node behind an SSH tunnel
-	PYTHONPATH=tests $(BIN)/python -c 'from kit.postgres import find_program; find_program("sshd", "openssh-server")'
-	tests/links/without-udp $(BIN)/$(PYTEST) $(PARALLEL) 2 tests/links
-	tests/links/without-udp $(if $(NEXTEST),$(NEXTEST) -E 'package(=mosec-tests)',$(CARGO) test --package mosec-tests) --test cluster -- $(WITHOUT_UDP)
+	PYTHONPATH=tests/support $(BIN)/python -c 'from kit.postgres import find_program; find_program("sshd", "openssh-server")'
+	tests/environments/links/without-udp $(BIN)/$(PYTEST) $(PARALLEL) 2 tests/environments/links
+	tests/environments/links/without-udp $(if $(NEXTEST),$(NEXTEST) -E 'package(=mosec-tests)',$(CARGO) test --package mosec-tests) --test cluster -- $(WITHOUT_UDP)
 
 test-examples: wheel-dev ## test the examples that download no model
 	$(BIN)/$(PYTEST) $(PARALLEL) 2 examples $(MODEL_EXAMPLES:%=--ignore=%)
 
 test-models: $(MODELS)/.wheel-dev $(LLAMA)/.installed $(if $(FULL),target/phoenix-venv/.installed) ## test real models and PyTorch programs (installs 6 GB of packages and 1 GB of models)
-	PATH="$$PATH:$(CURDIR)/$(LLAMA)/bin" $(MODELS)/bin/$(PYTEST) $(PARALLEL) 2 $(MODEL_EXAMPLES) tests/pytorch
+	PATH="$$PATH:$(CURDIR)/$(LLAMA)/bin" $(MODELS)/bin/$(PYTEST) $(PARALLEL) 2 $(MODEL_EXAMPLES) tests/ecosystem/pytorch
 
 test-compat: wheel-dev $(REFERENCE)/.installed ## run the same services on MOSEC from PyPI and on this project, and compare
-	$(BIN)/$(PYTEST) tests/compat
+	$(BIN)/$(PYTEST) tests/ecosystem/compat
 
 # The tests that depend most on the channel to workers, and on how processes start and end.
 PORTABLE_PYTHON := calls cancellation native own_process stream views worker_process
@@ -94,35 +94,35 @@ PORTABLE_CLUSTER := client_disconnects embedded retries worker_responses
 
 test-portable: export MOSEC_TEST_PORTABLE := 1
 test-portable: wheel-dev programs $(REFERENCE)/.installed target/python-env/.installed ## run the code for macOS on Linux, with parts of the Python, compatibility and cluster suites
-	$(BIN)/$(PYTEST) tests/portable
-	$(BIN)/$(PYTEST) $(PARALLEL) 6 tests/kit $(if $(FULL),python-worker/tests,$(PORTABLE_PYTHON:%=python-worker/tests/test_%.py))
-	$(BIN)/$(PYTEST) $(if $(FULL),tests/compat,$(PORTABLE_COMPAT:%=tests/compat/test_%.py))
+	$(BIN)/$(PYTEST) tests/environments/portable
+	$(BIN)/$(PYTEST) $(PARALLEL) 6 tests/support/kit $(if $(FULL),python-worker/tests,$(PORTABLE_PYTHON:%=python-worker/tests/test_%.py))
+	$(BIN)/$(PYTEST) $(if $(FULL),tests/ecosystem/compat,$(PORTABLE_COMPAT:%=tests/ecosystem/compat/test_%.py))
 	$(if $(NEXTEST),$(NEXTEST) --lib --test channel --profile quick -E 'package(/^mosec-(os|shm-ring|provision|node-agent)$$/)' -- $(LINUX_ONLY))
 	$(or $(NEXTEST),$(CARGO) test --workspace) --test cluster -- $(if $(FULL),,$(PORTABLE_CLUSTER:=::)) --skip ::timing:: $(SKIP_LONG) $(LINUX_ONLY)
 
 test-generation: wheel-dev ## test engines and generators during failures and updates
-	$(BIN)/$(PYTEST) tests/generation $(if $(FULL),-vv -s,$(PARALLEL) 2)
+	$(BIN)/$(PYTEST) tests/features/generation $(if $(FULL),-vv -s,$(PARALLEL) 2)
 
 test-calls: wheel-dev ## test calls between stages on two nodes, during failures and updates, traces, and failing replicas
-	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/calls tests/traces tests/outliers
+	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/features/calls tests/features/traces tests/features/outliers
 
 test-jobs: wheel-dev ## test jobs and bulk work on SQLite and PostgreSQL, also during failures
-	PYTHONPATH=tests $(BIN)/python tests/jobs/store/with_postgres.py \
+	PYTHONPATH=tests/support $(BIN)/python tests/features/jobs/store/with_postgres.py \
 	  $(if $(NEXTEST),$(NEXTEST) -E 'package(=mosec-jobs)',$(CARGO) test --package mosec-jobs)
-	$(BIN)/$(PYTEST) $(PARALLEL) 4 tests/jobs
+	$(BIN)/$(PYTEST) $(PARALLEL) 4 tests/features/jobs
 
 # The clients get a network with only loopback, because some of them download files by default.
 test-clients: target/clients-venv/.wheel-dev $(LLAMA)/.installed ## test the clients of docs/guides/clients.md with llama.cpp and with workers
 	PATH="$(CURDIR)/$(LLAMA)/bin:$$PATH" unshare --net --map-root-user sh -c \
-	  'ip link set lo up && exec target/clients-venv/bin/$(PYTEST) -p no:langsmith_plugin tests/clients'
+	  'ip link set lo up && exec target/clients-venv/bin/$(PYTEST) -p no:langsmith_plugin tests/ecosystem/clients'
 
 test-hosts: export PATH := $(PATH)$(if $(FULL),:$(CURDIR)/$(LLAMA)/bin)
 test-hosts: wheel-dev target/seaweedfs-env/.installed $(if $(FULL),target/sandbox-env/.installed target/engines-venv/.wheel-dev $(LLAMA)/.installed,$(TOOLS)/.installed) ## test GPUs, installers, isolation, model files and systemd
-	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/hosts --ignore=tests/hosts/engines
-	$(if $(FULL),target/engines-venv/bin/$(PYTEST) tests/hosts/engines)
+	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/environments/hosts --ignore=tests/environments/hosts/engines
+	$(if $(FULL),target/engines-venv/bin/$(PYTEST) tests/environments/hosts/engines)
 
 test-recipes: wheel-dev target/recipes-venv/.installed ## deploy the recipes of docs/guides/existing-services.md to empty nodes
-	target/recipes-venv/bin/$(PYTEST) tests/recipes
+	target/recipes-venv/bin/$(PYTEST) tests/ecosystem/recipes
 
 test-releases: old-wheels ## test the names and data of all releases, and an upgrade from the newest one under load
 	$(BIN)/$(PYTEST) -rfEsP $(PARALLEL) 2 tests/releases
@@ -131,30 +131,30 @@ test-behavior: wheel-dev $(if $(FULL),$(REFERENCE)/.installed $(TOOLS)/.installe
 	MOSEC_COMPAT_REFERENCE=$(abspath $(REFERENCE))/bin/python $(BIN)/python tests/releases/behavior $(RELEASE) --shard $(SHARD) $(if $(FULL),--full)
 
 test-install: wheel-dev target/linters-env/.installed | $(if $(FULL),target/install) ## check the source distribution and the workflow; FULL=1 installs from source
-	$(BIN)/$(PYTEST) tests/install
+	$(BIN)/$(PYTEST) tests/repository/install
 
 test-observability: wheel-dev ## test alerts, rules and dashboards
-	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/observability
+	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/features/observability
 
 test-web: wheel-dev web/node_modules/.installed $(if $(FULL),$(MODELS)/.wheel-dev) ## test the playground and the console in Chromium
-	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/web
+	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/features/web
 
 screenshots: wheel-dev $(MODELS)/.wheel-dev ## take the screenshots in docs/img, with Chromium and real models
-	PYTHONPATH=tests $(BIN)/python tests/web/screenshots.py
+	PYTHONPATH=tests/support $(BIN)/python tests/features/web/screenshots.py
 
 test-loom: ## model-check the shared-memory ring
 	RUSTFLAGS="--cfg loom" $(CARGO) test -p mosec-shm-ring --lib --release --target-dir target/loom \
 	  --config profile.release.package.mosec-types.opt-level=0 -- $(SKIP_LONG) loom
 
 test-compose: image-files target/compose-env/.installed ## test the cluster of docker-compose.yml (needs Docker and the base images)
-	$(BIN)/$(PYTEST) tests/compose
-	$(if $(FULL),MOSEC_TEST_COMPOSE=/usr/bin/docker-compose $(BIN)/$(PYTEST) tests/compose)
+	$(BIN)/$(PYTEST) tests/environments/compose
+	$(if $(FULL),MOSEC_TEST_COMPOSE=/usr/bin/docker-compose $(BIN)/$(PYTEST) tests/environments/compose)
 
 test-images: $(VENV)/.test target/compose-env/.installed ## let Compose build the images from source, and serve with them (slow)
-	MOSEC_ARTIFACTS=source MOSEC_TEST_LONG=1 $(BIN)/$(PYTEST) tests/compose -k 'healthy_within or first_use or backup_and_restore'
+	MOSEC_ARTIFACTS=source MOSEC_TEST_LONG=1 $(BIN)/$(PYTEST) tests/environments/compose -k 'healthy_within or first_use or backup_and_restore'
 
 test-kubernetes: wheel-dev ## test the Helm chart in the cluster that KUBECONFIG names
-	$(BIN)/$(PYTEST) tests/kubernetes
+	$(BIN)/$(PYTEST) tests/environments/kubernetes
 
 old-wheels: wheel-dev | target/releases/build ## build the releases that test-releases runs
 	$(BIN)/python tests/releases/builder.py $(if $(FULL),--all)

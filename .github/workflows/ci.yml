@@ -83,7 +83,7 @@ jobs:
         run: |
           python3 -m venv "$RUNNER_TEMP/venv"
           "$RUNNER_TEMP/venv/bin/pip" install .
-          PYTHONPATH=tests "$RUNNER_TEMP/venv/bin/python" tests/wheels/serve.py
+          PYTHONPATH=tests/support "$RUNNER_TEMP/venv/bin/python" tests/environments/wheels/serve.py
       - if: matrix.name == 'make'
         run: make demo DEMO_ARGS=--once
       # Tests may skip here, because a Mac lacks programs such as strace.

@@ -59,7 +59,7 @@ def start_servers(model: CountingModel) -> Iterator[dict[str, Address]]:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mosec-bench-")))
         file, socket = directory / "count.gguf", directory / "engine.sock"
         model.write_gguf(file)
-        engine = kit.Process([sys.executable, ROOT / "tests/llama.py", file, socket], directory / "log")
+        engine = kit.Process([sys.executable, ROOT / "tests/support/llama.py", file, socket], directory / "log")
         stack.enter_context(engine)
         servers: dict[str, Address] = {"engine": socket}
         workload = Workload("bench/services/engine.py", (), lambda after: (request_body(after, 1), None), path=PATH)

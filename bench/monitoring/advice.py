@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from figures import spread, table
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path.append(str(ROOT / "tests"))
+sys.path.append(str(ROOT / "tests/support"))
 import kit  # noqa: E402
 
 # The status covers five seconds, and its reports are up to one second old.
@@ -95,7 +95,7 @@ def run(cluster: kit.Cluster, name: str, case: Case, rows: list[list[str]]) -> b
 
 def deploy(cluster: kit.Cluster, name: str, stages: list[dict[str, Any]]) -> None:
     routes = [{"path": f"/{name}", "stages": [each["name"] for each in stages]}]
-    manifest = {"pipeline": name, "source": ROOT / "tests/services", "stages": stages, "routes": routes}
+    manifest = {"pipeline": name, "source": ROOT / "tests/support/services", "stages": stages, "routes": routes}
     cluster.deploy(manifest | {"rollout": {"min_healthy_time": "0s"}})
 
 

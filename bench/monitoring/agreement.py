@@ -19,7 +19,7 @@ from typing import NamedTuple
 from cluster import running
 
 BENCH = Path(__file__).resolve().parents[1]
-sys.path.append(str(BENCH.parent / "tests"))
+sys.path.append(str(BENCH.parent / "tests/support"))
 import kit  # noqa: E402
 
 GATEWAYS = 2

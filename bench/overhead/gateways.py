@@ -18,7 +18,7 @@ from cluster import AGENT_ADDRESS, running
 from figures import spread, table
 from run import ROOT, RunningServer, Workload, metric, post, run_wrk, small_object
 
-sys.path.append(str(ROOT / "tests"))
+sys.path.append(str(ROOT / "tests/support"))
 import kit  # noqa: E402
 
 WORKLOAD = Workload("bench/services/workers.py", (), small_object)

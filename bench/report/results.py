@@ -12,7 +12,7 @@ from . import ROOT
 
 _STOP_SECONDS = 30
 # Directories from which the parts import modules.
-_IMPORTED = ("bench", "bench/support", "bench/inference", "tests")
+_IMPORTED = ("bench", "bench/support", "bench/inference", "tests/support")
 
 
 class Results:

@@ -16,7 +16,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "tests"))
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/support"))
 import kit  # noqa: E402
 
 # Addresses of the agent and of the control plane, unless the agent has its own network namespace.

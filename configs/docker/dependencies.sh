@@ -11,10 +11,10 @@ for program in bench/axum control-plane crates/programs gateway node-agent; do
   echo 'fn main() {}' >"$program/src/main.rs"
 done
 # The targets of the package `tests` are not in src/. They are not built, either.
-mkdir -p tests/harness tests/cluster tests/architecture
-: >tests/harness/lib.rs
-: >tests/cluster/main.rs
-: >tests/architecture/main.rs
+mkdir -p tests/support/harness tests/features/cluster tests/repository/architecture
+: >tests/support/harness/lib.rs
+: >tests/features/cluster/main.rs
+: >tests/repository/architecture/main.rs
 cargo build --release --locked -p mosec-programs -p mosec-gateway -p mosec-node-agent -p mosec-control-plane
 # Delete the stubs' build output. Otherwise Cargo considers it newer than the code that is copied over the stubs.
 for manifest in */Cargo.toml crates/*/Cargo.toml; do

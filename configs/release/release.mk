@@ -28,18 +28,18 @@ image-files: wheel-dev programs ## copy the programs and the wheel without optim
 	  strip -o dist/image/$$program target/debug/$$program; done
 
 test-wheels: dist/release/SHA256SUMS target/release-venv/.installed target/sandbox-env/.installed $(SYSTEMS) ## test the result of `make release` with glibc 2.17, each Python and QEMU
-	target/release-venv/bin/$(PYTEST) -rsP tests/wheels
+	target/release-venv/bin/$(PYTEST) -rsP tests/environments/wheels
 
 try-wheel: ## install WHEEL=FILE in a temporary environment of PYTHON, and serve with it
 	@test -f "$(WHEEL)" || { echo "WHEEL=$(WHEEL) is not a file: pass a wheel of \`make release\`" >&2; exit 1; }
-	$(PYTHON) tests/wheels/install.py "$(WHEEL)"
+	$(PYTHON) tests/environments/wheels/install.py "$(WHEEL)"
 
 test-gpu: ## test a wheel on NVIDIA GPUs, without a network: WHEEL=FILE PYTHON=/python/with/pytorch
 	@test -f "$(WHEEL)" || { echo "WHEEL=$(WHEEL) is not a file: pass the result of \`make wheel\`" >&2; exit 1; }
 	@$(PYTHON) -m venv --clear --without-pip target/gpu-venv
 	@$(PYTHON) -c 'import sys; print(*sys.path[1:], sep="\n")' >"$$(echo target/gpu-venv/lib/*/site-packages)/host.pth"
 	@target/gpu-venv/bin/python -m $(PIP_INSTALL) --no-index --ignore-installed "$(WHEEL)"
-	@PYTHONPATH=$(CURDIR)/tests target/gpu-venv/bin/python tests/gpu/check.py
+	@PYTHONPATH=$(CURDIR)/tests/support target/gpu-venv/bin/python tests/environments/gpu/check.py
 
 dist/release/SHA256SUMS:
 	@echo "dist/release has no complete release: run \`make release\` first" >&2; exit 1

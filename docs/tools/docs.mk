@@ -16,7 +16,7 @@ serve-docs: docs ## build that site, and serve it at http://127.0.0.1:8800
 
 # The tutorial mostly waits for one model to load, so the other tests run beside it.
 test-docs: docs wheel-dev $(MODELS)/.wheel-dev ## check the site and the code in the manual, and run the tutorial
-	$(BIN)/$(PYTEST) $(PARALLEL) 3 tests/manual
+	$(BIN)/$(PYTEST) $(PARALLEL) 3 tests/repository/manual
 
 reference: wheel-dev ## update the generated parts of docs/reference, and the schema of manifests
 	$(BIN)/python -m docs.tools.reference

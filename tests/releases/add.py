@@ -11,7 +11,8 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
-sys.path.append(str(Path(__file__).resolve().parents[1]))
+sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
+sys.path.append(str(Path(__file__).resolve().parents[1] / "features"))
 
 import archive
 import builder
@@ -64,7 +65,8 @@ def record(commit: str, name: str, release: Release) -> None:
     if git("ls-tree", commit, *job_schema.SOURCES):
         schema = git("show", *(f"{commit}:{source}" for source in job_schema.SOURCES))
         (release.directory / job_schema.RECORD).write_text(schema + "\n")
-        command = [sys.executable, "-m", "jobs.store.record", f"{programs}/python"]
+        python = ["env", "PYTHONPATH=support:features", sys.executable]
+        command = [*python, "-m", "jobs.store.record", f"{programs}/python"]
         release.write("store", json.loads(subprocess.check_output(command, cwd=builder.ROOT / "tests")))
 
     print("== recording names", flush=True)

@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-# A directory for each version of the schema, which tests/jobs/store/record.py writes.
+# A directory for each version of the schema, which tests/features/jobs/store/record.py writes.
 STORES = Path(__file__).with_name("job_stores")
 RECORD = "job_schema.sql"
 SOURCES = ["crates/jobs/src/sql/schema.sql", "crates/jobs/src/bulk/schema.sql"]

@@ -18,7 +18,7 @@ def test_released_statements_are_unchanged():
 
 def test_current_version_has_a_recorded_store():
     [version] = re.findall(r"const VERSION: i64 = (\d+)", (ROOT / "crates/jobs/src/sql/schema.rs").read_text())
-    assert (STORES / version).is_dir(), "record it with tests/jobs/store/record.py"
+    assert (STORES / version).is_dir(), "record it with tests/features/jobs/store/record.py"
 
 
 def test_a_changed_column_is_noticed_but_a_comment_is_not():

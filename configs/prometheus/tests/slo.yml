@@ -1,4 +1,4 @@
-# Each alert has a test case in which it fires and a test case in which it does not. tests/observability checks this.
+# Each alert has a test case in which it fires and a test case in which it does not. tests/features/observability checks this.
 rule_files: [../rules/slo.yml]
 evaluation_interval: 2m
 

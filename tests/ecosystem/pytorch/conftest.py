@@ -4,7 +4,7 @@ import runpy
 import sys
 from pathlib import Path
 
-HELPERS = Path(__file__).resolve().parents[2] / "python-worker/tests"
+HELPERS = Path(__file__).resolve().parents[3] / "python-worker/tests"
 sys.path.append(str(HELPERS))
 
 # That file cannot be imported, because it has the same module name as this one.

@@ -12,7 +12,7 @@ from clone import LABEL, create_clone
 from harness import CLONE, COMPOSE, ROOT, TAG, Host, compose, docker, is_compose_available, remove_cluster
 
 # The tests also use `queries` and `promtool` from this directory.
-sys.path.append(str(ROOT / "tests/observability"))
+sys.path.append(str(ROOT / "tests/features/observability"))
 
 MEASUREMENTS: list[str] = []
 

@@ -100,7 +100,7 @@ def test_deployed_services_work_at_both_gateways(host: Host, clients: LoadClient
 
 def test_worker_cannot_read_the_key_or_the_token_of_its_agent(host: Host, tmp_path: Path) -> None:
     stages, routes = [{"name": "s", "worker": "probe:Probe"}], [{"path": "/probe", "stages": ["s"]}]
-    manifest = {"pipeline": "probe", "source": str(ROOT / "tests/hosts/isolation/service")}
+    manifest = {"pipeline": "probe", "source": str(ROOT / "tests/environments/hosts/isolation/service")}
     (tmp_path / "pipeline.yaml").write_text(json.dumps(manifest | {"stages": stages, "routes": routes}))
     host.mosectl("deploy", str(tmp_path))
     denied = ["/etc/mosec/identity/key.pem", "/run/mosec/token", "/var/lib/mosec/lock", "/proc/1/environ"]
@@ -121,7 +121,7 @@ def test_worker_cannot_read_the_key_or_the_token_of_its_agent(host: Host, tmp_pa
 
 
 def test_job_of_one_gateway_has_its_result_at_the_other(host: Host, tmp_path: Path) -> None:
-    script = shutil.copy(ROOT / "tests/services/echo_jobs.py", tmp_path / "later.py")
+    script = shutil.copy(ROOT / "tests/support/services/echo_jobs.py", tmp_path / "later.py")
     try:
         assert "job store" not in host.mosectl("deploy", str(script))
         accepted = fetch(f"{GATEWAYS[0]}/later", b"4711", {"prefer": "respond-async"})

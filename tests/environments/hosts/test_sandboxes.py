@@ -23,7 +23,8 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 
 def serve(mode, *launcher):
-    command = ["env", "-i", f"PYTHONPATH={ROOT}/tests", sys.executable, "-B", ROOT / "tests/hosts/sandboxed.py", mode]
+    script = ROOT / "tests/environments/hosts/sandboxed.py"
+    command = ["env", "-i", f"PYTHONPATH={ROOT}/tests/support", sys.executable, "-B", script, mode]
     with Sandbox() as box:
         done = box.run(*launcher, *command, cwd="/")
     assert "served" in done.stdout, done.stderr

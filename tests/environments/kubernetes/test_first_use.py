@@ -100,7 +100,7 @@ def test_upgrade_replaces_all_daemons_without_a_failed_request(
 
 @pytest.mark.long
 def test_gateway_runs_a_job_with_the_store_from_the_secret(release: Release) -> None:
-    script = (ROOT / "tests/services/echo_jobs.py").read_text()
+    script = (ROOT / "tests/support/services/echo_jobs.py").read_text()
     release.admin("sh", "-c", "cat >later.py && mosectl deploy later.py", stdin=script)
     first, second = release.pods("gateway")
     with release.namespace.forward(f"pod/{first}", 8000) as port:

@@ -45,7 +45,12 @@ def test_requests_move_to_tcp_before_the_link_fails_if_udp_stops_in_one_directio
         cluster.start()
         stages = [{"name": "echo", "worker": "every_kind:Echo"}]
         cluster.deploy(
-            {"pipeline": "echo", "source": ROOT / "tests/links/service", "timeout": "100s", "stages": stages}
+            {
+                "pipeline": "echo",
+                "source": ROOT / "tests/environments/links/service",
+                "timeout": "100s",
+                "stages": stages,
+            }
         )
         traffic.wait_for_links(cluster, "agent-1", quic=1)
         with Load(*[lambda: traffic.echoes(f"{cluster.url}/inference", 100)] * 4) as load:
@@ -85,7 +90,9 @@ def test_the_last_websocket_of_a_node_continues_without_udp_and_status_shows_it(
         udp.enter_context(traffic.udp_allowed(HOST))
         cluster.start_gateway(1, "--job-store=jobs.db")
         cluster.start(gateways=0)
-        cluster.deploy(ROOT / "tests/links/service/every_kind.py", "--name=kinds", "--", "agent-1", "agent-1")
+        cluster.deploy(
+            ROOT / "tests/environments/links/service/every_kind.py", "--name=kinds", "--", "agent-1", "agent-1"
+        )
         traffic.wait_for_links(cluster, "agent-1", quic=1)
         with traffic.open_websocket(cluster) as socket:
             socket.send("a")

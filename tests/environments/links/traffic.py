@@ -42,10 +42,10 @@ def wait_for_links(cluster, name, quic=0, tcp=0):
 
 
 def deploy_every_kind(cluster, near, far):
-    cluster.deploy(ROOT / "tests/links/service/every_kind.py", "--name=kinds", "--", near, far)
+    cluster.deploy(ROOT / "tests/environments/links/service/every_kind.py", "--name=kinds", "--", near, far)
     stage = {"name": "engine", "engine": "python counting_engine.py --socket {socket}", "node_selector": {"node": far}}
     settings = {
-        "source": ROOT / "tests/services",
+        "source": ROOT / "tests/support/services",
         "timeout": "100s",
         "routes": [{"path": "/engine", "stages": ["engine"]}],
     }

@@ -94,7 +94,9 @@ def test_each_undefined_symbol_is_listed_or_part_of_python(extension: Path) -> N
     python = {name for name in undefined if re.match("_?Py", name) and hasattr(ctypes.pythonapi, name)}
     unknown = sorted(undefined.difference(python, *SYMBOLS.values()))
     assert python and "kqueue" in undefined
-    assert not unknown, f"check that macOS has these, and add them to tests/macos/symbols.toml: {' '.join(unknown)}"
+    assert not unknown, (
+        f"check that macOS has these, and add them to tests/environments/macos/symbols.toml: {' '.join(unknown)}"
+    )
 
 
 def test_apple_exports_the_listed_symbols_of_libsystem() -> None:

@@ -6,7 +6,7 @@ import pytest
 @pytest.fixture(scope="session")
 def release():
     """The directory with the result of `make release`."""
-    return Path(__file__).resolve().parents[2] / "dist/release"
+    return Path(__file__).resolve().parents[3] / "dist/release"
 
 
 @pytest.fixture(scope="session")

@@ -35,7 +35,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as directory:
         python = install(wheel, Path(directory))
         installed = time.monotonic()
-        env = os.environ | {"PYTHONPATH": str(HERE.parent)}
+        env = os.environ | {"PYTHONPATH": str(HERE.parents[1] / "support")}
         subprocess.run([python, HERE / "serve.py"], env=env, stdout=sys.stderr, check=True)
         facts = {
             "python": platform.python_version(),

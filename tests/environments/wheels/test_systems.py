@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 BUBBLEWRAP = ROOT / "target/sandbox-env/bin/bwrap"
 # Makes the kernel start aarch64 programs with QEMU. The rule applies only in the new user namespace (Linux 6.7).
 # It matches the first bytes of an ELF file, and the processor at offset 18. `F` opens QEMU now, outside of the sandbox.
@@ -33,11 +33,11 @@ def install_and_serve(wheel, processor, python, env):
     command += [BUBBLEWRAP, "--unshare-all", "--uid", "1000", "--gid", "1000", "--die-with-parent", "--clearenv"]
     command += ["--proc", "/proc", "--dev", "/dev", "--tmpfs", "/tmp", "--chdir", "/tmp"]
     command += ["--ro-bind", libraries, "/lib64", "--symlink", "lib64", "/lib"]
-    for path in (system, wheel, ROOT / "tests/wheels", ROOT / "tests/kit"):
+    for path in (system, wheel, ROOT / "tests/environments/wheels", ROOT / "tests/support/kit"):
         command += ["--ro-bind", path, path]
     for name, value in ({"PATH": system / "bin", "HOME": "/tmp"} | env).items():
         command += ["--setenv", name, value]
-    command += [system / "bin/python", ROOT / "tests/wheels/install.py", wheel]
+    command += [system / "bin/python", ROOT / "tests/environments/wheels/install.py", wheel]
     done = subprocess.run(command, capture_output=True, text=True, timeout=1800)
     assert done.returncode == 0, done.stderr
     print(done.stdout, end="")

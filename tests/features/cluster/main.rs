@@ -38,7 +38,7 @@ mod scaling;
 mod scopes;
 mod secrets;
 mod security;
-#[path = "../skips/skip.rs"]
+#[path = "../../support/skips/skip.rs"]
 mod skip;
 mod soak;
 mod streams;

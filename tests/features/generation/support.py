@@ -28,7 +28,7 @@ GENERATOR = {"name": "generator", "worker": "workers:Count", "max_concurrency": 
 
 
 def llama_stage(model: Path) -> dict[str, Any]:
-    command = shlex.join(["python", str(ROOT / "tests/llama.py"), str(model), "{socket}"])
+    command = shlex.join(["python", str(ROOT / "tests/support/llama.py"), str(model), "{socket}"])
     return {"name": "llama", "engine": command, "max_concurrency": 16}
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import yaml
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 PROMETHEUS = ROOT / "configs/prometheus"
 GRAFANA = ROOT / "configs/grafana"
 # Matches the names of metrics and recording rules, but not of labels.

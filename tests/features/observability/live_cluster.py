@@ -9,7 +9,7 @@ from pathlib import Path
 from kit import ROOT, Cluster, Load, fetch, free_port
 
 SERVICE = Path(__file__).parent / "service"
-GPU_DRIVER = ROOT / "tests/hosts/gpus/nvml_stand_in.c"
+GPU_DRIVER = ROOT / "tests/environments/hosts/gpus/nvml_stand_in.c"
 # Each member has its own loopback address, so that one URL can name all of them.
 MEMBER_PORT, MEMBER_ADMIN_PORT = free_port(), free_port()
 PIPELINES = [

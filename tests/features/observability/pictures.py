@@ -1,6 +1,6 @@
 """Draws a picture of each dashboard with data from a Prometheus server.
 
-        .venv/bin/python tests/observability/pictures.py http://127.0.0.1:9090 --minutes 10
+        .venv/bin/python tests/features/observability/pictures.py http://127.0.0.1:9090 --minutes 10
 
 Uses Matplotlib instead of Grafana. Panels, positions, queries, units, thresholds and legends come from the dashboard
 files.

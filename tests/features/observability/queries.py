@@ -1,6 +1,6 @@
 """Runs all queries of the dashboards and rules on a Prometheus server, and reports missing and implausible results.
 
-        .venv/bin/python tests/observability/queries.py http://127.0.0.1:9090
+        .venv/bin/python tests/features/observability/queries.py http://127.0.0.1:9090
 
 The cluster must have served requests within the last minute. Otherwise, many results are not a number.
 """

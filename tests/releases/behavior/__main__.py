@@ -19,8 +19,9 @@ from release import releases
 from verdict import Difference, find_problems, is_within
 
 HERE = Path(__file__).resolve().parent
-SELECTION = tomllib.loads((HERE / "selection.toml").read_text())
 DIFFERENCES = tomllib.loads((HERE / "differences.toml").read_text())
+# Up to release 0.4.0, the suites of these groups were directly in tests/.
+GROUPS = re.compile(r"\btests/(?:ecosystem|environments|features)/")
 
 
 def main() -> int:
@@ -36,14 +37,16 @@ def main() -> int:
     if not shard or int(shard[1]) > int(shard[2]):
         parser.error(f"--shard {options.shard} is not valid: write 2/4 for the second of four shards")
     commit = resolve(options.release)
-    selected = [name.rstrip("/") for name in options.only or SELECTION["suites" if options.full else "quick"]]
+    selection = tomllib.loads(with_paths_of(commit, (HERE / "selection.toml").read_text()))
+    only = [with_paths_of(commit, name) for name in options.only or []]
+    selected = [name.rstrip("/") for name in only or selection["suites" if options.full else "quick"]]
     selected = selected[int(shard[1]) - 1 :: int(shard[2])]
 
     with tempfile.TemporaryDirectory(prefix="behavior-") as directory:
         source = export(commit, Path(directory))
         left_out = {
             path: f"{sys.executable} lacks the module {module}"
-            for module, paths in SELECTION["needs"].items()
+            for module, paths in selection["needs"].items()
             for path in paths
             if is_within(path, *selected) and (source / path).exists() and not importlib.util.find_spec(module)
         }
@@ -52,13 +55,13 @@ def main() -> int:
             left_out |= dict.fromkeys(absent, "the release does not have it")
         selected = [name for name in selected if name not in left_out]
         outcomes: dict[str, list[str]] = {}
-        for suite in SELECTION["suites"]:
+        for suite in selection["suites"]:
             if tests := [name for name in selected if is_within(name, suite)]:
                 outcomes |= run_suite(source, suite, [*tests, *(f"--ignore={path}" for path in left_out)])
 
     listed = [Difference(**entry) for name in DIFFERENCES if commit.startswith(name) for entry in DIFFERENCES[name]]
     differences = [entry for entry in listed if not is_within(entry.test, *left_out)]
-    problems = list(find_problems(outcomes, selected, differences, SELECTION["may_skip"]))
+    problems = list(find_problems(outcomes, selected, differences, selection["may_skip"]))
     for name, reason in left_out.items():
         print(f"not run: {name}, because {reason}")
     for entry in differences:
@@ -70,6 +73,11 @@ def main() -> int:
     is_ok = bool(outcomes) and not problems
     print(f"== release {options.release}: {counts or 'no tests'}: {'ok' if is_ok else 'FAILED'}")
     return 0 if is_ok else 1
+
+
+def with_paths_of(commit: str, text: str) -> str:
+    """Replaces the paths of this checkout's suites with those that they have in a commit."""
+    return text if git("ls-tree", commit, "tests/features") else GROUPS.sub("tests/", text)
 
 
 def export(commit: str, directory: Path) -> Path:

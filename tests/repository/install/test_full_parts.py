@@ -40,7 +40,7 @@ def files_left_out(*settings: str) -> set[str]:
 
 def test_each_file_with_long_tests_is_in_a_part() -> None:
     assert not files_left_out(), "add their suites to tests/full.mk"
-    assert {"tests/calls/test_call_updates.py", "examples/rag/test_rag.py"} <= files_left_out("PARTS=examples")
+    assert {"tests/features/calls/test_call_updates.py", "examples/rag/test_rag.py"} <= files_left_out("PARTS=examples")
 
 
 def test_each_suite_with_a_long_form_is_in_a_part() -> None:

@@ -72,7 +72,7 @@ pub fn python() -> PathBuf {
 
 /// Returns the directory of the test services.
 pub fn services() -> PathBuf {
-    root().join("tests/services")
+    root().join("tests/support/services")
 }
 
 /// Returns the manifest of a test service whose route `/NAME` passes through all stages. `settings`: the other keys.

@@ -11,7 +11,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::{proxy, unused_address};
 
-/// Returns whether the test runs in the network of `tests/links/without-udp`.
+/// Returns whether the test runs in the network of `tests/environments/links/without-udp`.
 pub(crate) fn is_udp_dropped() -> bool {
     std::env::var_os("MOSEC_TEST_WITHOUT_UDP").is_some()
 }

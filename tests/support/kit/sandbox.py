@@ -11,7 +11,7 @@ from typing import Any, Self
 from .process import Process, environment
 from .waiting import TIMEOUT, T, wait_until
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 # Programs of the wheel that is installed for the tests.
 PROGRAMS = Path(sysconfig.get_path("scripts"))
 

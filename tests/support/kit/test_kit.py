@@ -10,7 +10,7 @@ EXAMPLES = dict(re.findall(r"```(\w+)\n(.*?)```", (ROOT / "tests/README.md").rea
 
 
 def test_rust_example_is_a_cluster_test():
-    assert EXAMPLES["rust"] in (ROOT / "tests/cluster/example.rs").read_text()
+    assert EXAMPLES["rust"] in (ROOT / "tests/features/cluster/example.rs").read_text()
 
 
 def test_python_example_passes():

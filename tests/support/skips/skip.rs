@@ -14,7 +14,7 @@ pub(crate) fn skip(reason: &str) {
     let mut entries = ALLOWED.lines().filter_map(|line| line.split_once("  "));
     assert!(
         !is_ci || entries.any(|(start, _)| test.starts_with(start)),
-        "{test} skipped in CI ({reason}): make it run, or list it in tests/skips/allowed.txt"
+        "{test} skipped in CI ({reason}): make it run, or list it in tests/support/skips/allowed.txt"
     );
     eprintln!("skipped: {reason}");
 }

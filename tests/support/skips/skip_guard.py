@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 HERE = Path(__file__).resolve().parent
-ROOT = HERE.parent.parent
+ROOT = HERE.parents[2]
 IS_CI = os.environ.get("CI", "") not in ("", "false")
 IS_PORTABLE = sys.platform != "linux" or os.environ.get("MOSEC_TEST_PORTABLE") == "1"
 
@@ -54,7 +54,7 @@ def _check(report: pytest.TestReport | pytest.CollectReport, node: pytest.Item |
     if not name.startswith(ALLOWED):
         reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else report.longrepr
         report.outcome = "failed"
-        report.longrepr = f"{name} skipped in CI ({reason}): make it run, or list it in tests/skips/allowed.txt"
+        report.longrepr = f"{name} skipped in CI ({reason}): make it run, or list it in tests/support/skips/allowed.txt"
 
 
 def _name(node: pytest.Item | pytest.Collector) -> str:

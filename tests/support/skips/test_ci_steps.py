@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-CI = Path(__file__).resolve().parents[2] / ".ci"
+CI = Path(__file__).resolve().parents[3] / ".ci"
 
 
 def run_steps(directory, steps):

@@ -14,7 +14,7 @@ IN_MODULE = "import pytest\npytest.importorskip('not_installed', reason='no hub'
 
 
 def run_pytest(directory, code, allowed="", linux_only="", **variables):
-    skips = directory / "tests/skips"
+    skips = directory / "tests/support/skips"
     skips.mkdir(parents=True, exist_ok=True)
     shutil.copy(Path(__file__).with_name("skip_guard.py"), skips)
     (directory / "test_x.py").write_text(code)

@@ -7,7 +7,7 @@ from typing import Any
 
 from mosec import Response, Server, WebSocketWorker, Worker
 
-PAGE = Path(__file__).parents[3] / "examples/speech/captions.html"
+PAGE = Path(__file__).parents[4] / "examples/speech/captions.html"
 
 
 class Session(WebSocketWorker):

@@ -1,4 +1,4 @@
-"""Serves the APIs of OpenAI, Anthropic and Cohere with workers. Like tests/counting_model.py, the model counts."""
+"""Serves the APIs of OpenAI, Anthropic and Cohere with workers. Like counting_model.py, the model counts."""
 
 import json
 import math

@@ -463,7 +463,7 @@ def test_unused_files_of_all_caches_leave_a_fifth_of_the_disk_free(node, repo):
 
 
 def test_a_large_file_arrives_in_several_ranges(hub, repo, tmp_path, monkeypatch):
-    monkeypatch.syspath_prepend(Path(__file__).parents[3] / "crates/provision/python")
+    monkeypatch.syspath_prepend(Path(__file__).parents[4] / "crates/provision/python")
     from mosec_downloader import transfer
     from mosec_downloader.hub import Hub
     from mosec_downloader.repository import Repository

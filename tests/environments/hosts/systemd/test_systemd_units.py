@@ -116,7 +116,7 @@ def test_workers_cannot_read_the_keys_of_other_daemons(hosts, user):
 
 @pytest.mark.long
 def test_worker_cannot_read_the_key_or_the_settings_of_its_agent(user):
-    shutil.copytree(ROOT / "tests/hosts/isolation/service", user.home / "probe")
+    shutil.copytree(ROOT / "tests/environments/hosts/isolation/service", user.home / "probe")
     routes = [{"path": "/probe", "stages": ["s"]}]
     manifest = {"pipeline": "probe", "stages": [{"name": "s", "worker": "probe:Probe"}], "routes": routes}
     (user.home / "probe/pipeline.yaml").write_text(json.dumps(manifest))

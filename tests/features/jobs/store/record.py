@@ -1,6 +1,9 @@
 """Records a job store with the responses to its clients, and restores it in either database.
 
-For a new version of the schema, run `../.venv/bin/python -m jobs.store.record` in `tests`.
+For a new version of the schema, run this command in `tests`:
+
+    PYTHONPATH=support:features ../.venv/bin/python -m jobs.store.record
+
 With the interpreter of a release as its argument, it only prints the store of that release. Released records never
 change.
 """

@@ -1,4 +1,4 @@
-"""The models of tests/tensors."""
+"""The models of tests/features/tensors."""
 
 import os
 import time
