@@ -1,4 +1,4 @@
-"""Helpers for processes that only the tests of the package need. The others are in tests/kit."""
+"""Helpers for processes that only the tests of the package need. The others are in tests/support/kit."""
 
 import subprocess
 import sys

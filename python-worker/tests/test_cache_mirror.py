@@ -1,4 +1,4 @@
-"""Tests the writable copy of a cache. tests/hosts/isolation has the tests in a real sandbox."""
+"""Tests the writable copy of a cache. tests/environments/hosts/isolation has the tests in a real sandbox."""
 
 import os
 from pathlib import Path

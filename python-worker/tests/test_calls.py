@@ -1,4 +1,4 @@
-"""Tests calls between stages on one machine. tests/calls has failures, rollouts and several nodes."""
+"""Tests calls between stages on one machine. tests/features/calls has failures, rollouts and several nodes."""
 
 import hashlib
 import json

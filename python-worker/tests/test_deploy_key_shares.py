@@ -9,7 +9,7 @@ import pytest
 
 pytestmark = pytest.mark.slow
 
-SERVICES = Path(__file__).parents[2] / "tests/services"
+SERVICES = Path(__file__).parents[2] / "tests/support/services"
 PARALLEL = 9
 
 

@@ -15,7 +15,7 @@ import pytest
 
 pytestmark = pytest.mark.slow
 
-SERVICES = Path(__file__).parents[2] / "tests/services"
+SERVICES = Path(__file__).parents[2] / "tests/support/services"
 MODEL = {"name": "model", "worker": "timed:Model", "args": {"millis": 200}}
 CALLER = {"name": "caller", "worker": "timed:Caller", "calls": {"model": "model"}, "max_concurrency": 2}
 CLIENTS = 8

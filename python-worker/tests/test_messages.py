@@ -56,7 +56,7 @@ def cluster():
 def deploy(cluster, name, *stages, **keys):
     """Gives each stage a route with jobs."""
     routes = [{"path": f"/{name}/{stage['name']}", "stages": [stage["name"]], "jobs": True} for stage in stages]
-    manifest = {"pipeline": name, "source": ROOT / "tests/services", "stages": stages, "routes": routes}
+    manifest = {"pipeline": name, "source": ROOT / "tests/support/services", "stages": stages, "routes": routes}
     cluster.deploy(manifest | {"timeout": "60s"} | keys)
 
 

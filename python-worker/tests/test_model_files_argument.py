@@ -1,4 +1,4 @@
-"""The argument `model_files` of stages. tests/hosts/model_files has the downloads."""
+"""The argument `model_files` of stages. tests/environments/hosts/model_files has the downloads."""
 
 import json
 import sys

@@ -75,7 +75,7 @@ def test_request_of_a_service_without_streams_finishes(tmp_path):
 def test_new_code_serves(tmp_path):
     script = Path(shutil.copy(__file__, tmp_path / "server.py"))
     with Program(
-        tmp_path, script, "--port=0", "--address=127.0.0.1", "--reload", env={"PYTHONPATH": ROOT / "tests"}
+        tmp_path, script, "--port=0", "--address=127.0.0.1", "--reload", env={"PYTHONPATH": ROOT / "tests/support"}
     ) as service:
         with open_stream(f"127.0.0.1:{service.wait_for_port()}") as old:
             (tmp_path / "new.py").touch()

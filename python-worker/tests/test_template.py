@@ -1,4 +1,7 @@
-"""Tests when a template refuses to fork, and the state of its forks. tests/pytorch repeats this with real libraries."""
+"""Tests when a template refuses to fork, and the state of its forks.
+
+tests/ecosystem/pytorch repeats this with real libraries.
+"""
 
 import signal
 import subprocess

@@ -1,4 +1,4 @@
-"""Tests when workers get a default for their threads. tests/pytorch tests its effect."""
+"""Tests when workers get a default for their threads. tests/ecosystem/pytorch tests its effect."""
 
 import os
 import subprocess

@@ -20,7 +20,7 @@ from mosec._service import openapi
 from mosec.context import Query
 from mosec.log import internal_logger
 
-SCRIPT = ROOT / "tests/services/web.py"
+SCRIPT = ROOT / "tests/support/services/web.py"
 ROUTES = ["/single", "/batch", "/async", "/concurrent", "/generator", "/steps", "/early", "/early-concurrent"]
 every_route = pytest.mark.parametrize("route", ROUTES)
 

@@ -24,7 +24,7 @@ mod processes;
 mod reach;
 mod secrets;
 mod security;
-#[path = "../../../tests/skips/skip.rs"]
+#[path = "../../../tests/support/skips/skip.rs"]
 mod skip;
 mod slow_network;
 mod weights;

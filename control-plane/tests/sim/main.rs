@@ -25,7 +25,7 @@ mod ready;
 mod real_time;
 mod report;
 mod run;
-#[path = "../../../tests/skips/skip.rs"]
+#[path = "../../../tests/support/skips/skip.rs"]
 mod skip;
 mod spec;
 mod upgrade;

@@ -14,5 +14,5 @@ mod commands;
 mod local;
 mod old_names;
 #[cfg(test)]
-#[path = "../../../tests/skips/skip.rs"]
+#[path = "../../../tests/support/skips/skip.rs"]
 mod skip;

@@ -1,4 +1,4 @@
-//! Tests of the decisions. `tests/hosts/gpus` tests the calls of the driver's library.
+//! Tests of the decisions. `tests/environments/hosts/gpus` tests the calls of the driver's library.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Tests that standard output has exactly one document with `-o json`. `tests/cluster/automation.rs` tests the commands that
+//! Tests that standard output has exactly one document with `-o json`. `tests/features/cluster/automation.rs` tests the commands that
 //! need real workers.
 
 use rustix::process::Signal;
