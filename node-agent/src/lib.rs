@@ -25,6 +25,9 @@ mod old_names;
 mod outliers;
 mod pool;
 mod reconcile;
+#[cfg(test)]
+#[path = "../../tests/support/scenario.rs"]
+mod scenario;
 mod status;
 mod supervisor;
 mod tasks;

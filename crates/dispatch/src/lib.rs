@@ -17,6 +17,9 @@ mod outage;
 mod policy;
 mod registry;
 mod request;
+#[cfg(test)]
+#[path = "../../../tests/support/scenario.rs"]
+mod scenario;
 mod target;
 mod traces;
 
@@ -30,7 +33,9 @@ pub use metrics::stage::BatchMetrics;
 pub use mosec_link::{AffinityKey, Demand, Offer, Part, Payload, Room, Window};
 pub use outage::Outages;
 pub use policy::targets::TargetId;
-pub use policy::{affinity, batch, concurrency, credit, cutoff, input_failures, parts, places, queue, retry, sharing};
+pub use policy::{
+    affinity, batch, concurrency, credit, cutoff, input_failures, parts, places, queue, retry, sharing,
+};
 pub use registry::Registry;
 pub use request::fact::Fact;
 pub use request::job_turn::JobTurn;

@@ -10,12 +10,12 @@
 use mosec_types::peers::{StrictTally, Tally};
 use tokio::time::Instant;
 
-use super::failure_ratio::FailureRatio;
-use super::probation::{Others, Probation};
-use super::reference::ReferenceMembership;
-use super::failure_score::FailureScore;
 use super::attempt::{Attempt, FailureKind};
 use super::ejection::Ejection;
+use super::failure_ratio::FailureRatio;
+use super::failure_score::FailureScore;
+use super::probation::{Others, Probation};
+use super::reference::ReferenceMembership;
 
 /// The results of the replicas of a stage so far.
 #[derive(Clone, Copy)]
@@ -66,7 +66,8 @@ impl Flakiness {
         now: Instant,
     ) -> StrictTally {
         let reference = stage.everywhere.since(self.counted).reference;
-        self.failure_score.record(true, reference, stage.remote_reference());
+        self.failure_score
+            .record(true, reference, stage.remote_reference());
         self.last_fault = Some(fault);
         // A probation has to see each bad input that moves to another replica.
         let others = self.others(stage);
@@ -146,7 +147,8 @@ impl Flakiness {
     pub(super) fn notable_fault(&self) -> Option<FailureKind> {
         let is_notable =
             self.failure_ratio.is_evident() || self.probation.as_ref().is_some_and(Probation::is_notable);
-        self.last_fault.filter(|&fault| is_notable && fault != FailureKind::REFUSAL)
+        self.last_fault
+            .filter(|&fault| is_notable && fault != FailureKind::REFUSAL)
     }
 
     pub(super) fn is_useful(&self) -> bool {

@@ -187,7 +187,8 @@ impl Outliers {
         StageResults {
             everywhere: self.strict_tally,
             other_nodes: self.other_nodes.strict_tally,
-            has_other_offer: self.other_nodes.latest().has_other_offer && self.other_nodes.help_probations(now),
+            has_other_offer: self.other_nodes.latest().has_other_offer
+                && self.other_nodes.help_probations(now),
         }
     }
 

@@ -122,7 +122,9 @@ impl Outliers {
     }
 
     fn can_take_over(&self, now: Instant) -> bool {
-        self.replicas.values().any(|it| self.replica_can_take_over(it, now))
+        self.replicas
+            .values()
+            .any(|it| self.replica_can_take_over(it, now))
     }
 
     fn replica_can_take_over(&self, health: &ReplicaHealth, now: Instant) -> bool {

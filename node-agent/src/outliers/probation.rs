@@ -114,7 +114,13 @@ impl Probation {
         self.missing_successes = self.missing_successes.saturating_sub(1);
     }
 
-    pub(super) fn record_failure(&mut self, attempt: &Attempt, fault: FailureKind, others: Others, now: Instant) {
+    pub(super) fn record_failure(
+        &mut self,
+        attempt: &Attempt,
+        fault: FailureKind,
+        others: Others,
+        now: Instant,
+    ) {
         self.count_others(others, now);
         self.own.total += 1.0;
         self.own.failures += 1.0;
@@ -164,7 +170,9 @@ impl Probation {
         // If the others refuse requests too, the stage needs whatever room this replica has.
         let is_busy = matches!(self.fault, FailureKind::REFUSAL | FailureKind::Status(503));
         let weight = if is_busy { self.gap() } else { 1 };
-        if new.total() > 0 && let Some(rest) = &mut self.rest {
+        if new.total() > 0
+            && let Some(rest) = &mut self.rest
+        {
             let results = new.successes.saturating_add(new.failures.saturating_mul(weight));
             rest.missing_results = rest.missing_results.saturating_sub(results);
             rest.last_result = now;
@@ -185,7 +193,7 @@ impl Probation {
             self.open_time += rest.start - self.opened;
             self.rest_time += now - rest.start;
             self.rest = None;
-self.opened = now;
+            self.opened = now;
             if self.ejection.is_some() {
                 self.own.scale(KEPT);
                 self.others.scale(KEPT);
@@ -193,7 +201,7 @@ self.opened = now;
             } else if self.is_proven(now) {
                 let fault = self.fault;
                 self.ejection = Some(Ejection { fault, restarts: 0 });
-self.since = now;
+                self.since = now;
             }
         }
     }

@@ -88,7 +88,7 @@ impl Quarantine {
             ejection.record_failed_trial(fault, &mut self.since, now);
         } else if elapsed >= MIN_TIME && self.is_proven(others.since(self.start), input_failure_rate) {
             self.ejection = Some(Ejection { fault, restarts: 0 });
-self.since = now;
+            self.since = now;
         }
     }
 

@@ -68,10 +68,7 @@ impl RepeatAvoidance {
 
     /// Returns whether the replica has recently left a repeat to the others, or failed several.
     pub(super) fn needs_others(&self, now: Instant) -> bool {
-        self.has_failed_recently(now)
-            || self
-                .closed_until
-                .is_some_and(|until| now < until + FAILING_TIME)
+        self.has_failed_recently(now) || self.closed_until.is_some_and(|until| now < until + FAILING_TIME)
     }
 
     pub(super) fn is_avoided(&self) -> bool {

@@ -71,6 +71,7 @@ impl ReplicaHealth {
 
     /// Returns whether it has more failures in a row than bad inputs explain.
     pub(super) fn fails_unusually(&self, input_failure_rate: f64) -> bool {
-        self.failures_in_a_row >= MIN_FAILURES && is_unusual_streak(self.failures_in_a_row, input_failure_rate)
+        self.failures_in_a_row >= MIN_FAILURES
+            && is_unusual_streak(self.failures_in_a_row, input_failure_rate)
     }
 }

@@ -27,7 +27,9 @@ impl Outliers {
                         .record_failed_repeat(job, health.failures_in_a_row, now);
                 }
             }
-            ResultKind::Refusal => self.record_for_probation(replica, &attempt, Some(FailureKind::REFUSAL), now),
+            ResultKind::Refusal => {
+                self.record_for_probation(replica, &attempt, Some(FailureKind::REFUSAL), now)
+            }
             ResultKind::Failure(fault) => self.record_failure(replica, attempt, fault, now),
             ResultKind::Success => {
                 self.record_success(replica, attempt, now);
@@ -87,7 +89,13 @@ impl Outliers {
     }
 
     /// Returns true if the failure of a worker with `affinity` is the fault of its key, and not of the replica.
-    fn record_failure_of_key(&mut self, replica: ReplicaId, key: AffinityKey, access: Access, now: Instant) -> bool {
+    fn record_failure_of_key(
+        &mut self,
+        replica: ReplicaId,
+        key: AffinityKey,
+        access: Access,
+        now: Instant,
+    ) -> bool {
         let stage = self.stage_results(now);
         let has_neighbor = self.has_neighbor(replica);
         let Some(keys) = &mut self.failing_keys else {
@@ -118,7 +126,13 @@ impl Outliers {
         false
     }
 
-    fn record_for_quarantine(&mut self, replica: ReplicaId, mut attempt: Attempt, fault: FailureKind, now: Instant) {
+    fn record_for_quarantine(
+        &mut self,
+        replica: ReplicaId,
+        mut attempt: Attempt,
+        fault: FailureKind,
+        now: Instant,
+    ) {
         // `failing_keys` has judged the key of a worker. The trial of an engine ignores affinity within the node, but not between
         // nodes. Only the only engine of a node therefore gets the same key again.
         if self.failing_keys.is_some() || self.has_neighbor(replica) {

@@ -130,7 +130,12 @@ fn review_probation(health: &mut ReplicaHealth, stage: &StageHealth, now: Instan
     })
 }
 
-fn review_other_rules(health: &mut ReplicaHealth, is_slow: bool, stage: &StageHealth, now: Instant) -> Review {
+fn review_other_rules(
+    health: &mut ReplicaHealth,
+    is_slow: bool,
+    stage: &StageHealth,
+    now: Instant,
+) -> Review {
     // Otherwise it keeps its state, so the last replica to get into quarantine takes the repeats.
     if stage.replaces_quarantined {
         health.repeats.set_avoided(health.quarantine.is_some(), now);
@@ -162,8 +167,8 @@ fn access_in_quarantine(
     now: Instant,
 ) -> Access {
     let others = stage.tally.since(health.tally_at_last_try);
-    let is_trial_due =
-        quarantine.is_trial_due(others, now) || (!stage.has_room && quarantine.is_early_trial_due(others, now));
+    let is_trial_due = quarantine.is_trial_due(others, now)
+        || (!stage.has_room && quarantine.is_early_trial_due(others, now));
     if is_trial_due && !health.has_trial {
         Access::Trial
     } else if !stage.replaces_quarantined {

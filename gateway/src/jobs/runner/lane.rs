@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::attempt::{self, End, Evidence, RETRY_PAUSE};
-use super::blame::{JobBlame, Clients, ErrorScope, RouteLoad, Suspect, JobRun};
+use super::blame::{Clients, ErrorScope, JobBlame, JobRun, RouteLoad, Suspect};
 use super::capacity;
 use super::pace::{Capacity, Counts, Held, Pace};
 use super::send::Repeat;

@@ -1,6 +1,7 @@
 //! Replicas that fail or refuse only some of their requests.
 
 use super::*;
+use crate::outliers::review::Review;
 
 const MIXED: ResultKind = ResultKind::Mixed(FailureKind::Status(500));
 const LIMITS: QueueLimits = QueueLimits {
@@ -184,9 +185,7 @@ fn bad_inputs_that_follow_one_replica_do_not_eject_it() {
         now += Duration::from_millis(10);
         let reviews = outliers.review(&all, now);
         let mut choices = (0..3).map(|step| (number + step) % 3);
-        let index = choices
-            .find(|&it| reviews[it].access != Access::Closed)
-            .unwrap();
+        let index = choices.find(|&it| reviews[it].access != Access::Closed).unwrap();
         let result_kind = result_if(number % 3 == 0, MIXED);
         outliers.record(all[index].0, attempt(result_kind, reviews[index].access, 0), now);
         assert_eq!(outliers.ejected(), 0);

@@ -64,6 +64,13 @@ impl Stage {
 
     fn with_layout(seed: u64, replicas: usize, per_node: usize) -> Self {
         println!("seed {seed}");
+        let mut stage = Self::unused(seed, replicas, per_node);
+        stage.run(2, |_| ResultKind::Success);
+        stage
+    }
+
+    /// Returns a stage that has had no requests.
+    fn unused(seed: u64, replicas: usize, per_node: usize) -> Self {
         let (mut rng, now) = (StdRng::seed_from_u64(seed), Instant::now());
         let all = [0, 1, 2, 3].map(|id| (ReplicaId(id), 1));
         let nodes = all[..replicas].chunks(per_node).map(|ready| Node {
@@ -74,7 +81,7 @@ impl Stage {
             unseen: Tally::default(),
             strict_unseen: StrictTally::default(),
         });
-        let mut stage = Self {
+        Self {
             nodes: nodes.collect(),
             now,
             rate: [10.0, 10.0, 30.0, 100.0][seed as usize % 4],
@@ -84,9 +91,7 @@ impl Stage {
             affinity: None,
             times: [Duration::from_millis(5); 4],
             has_leader: true,
-        };
-        stage.run(2, |_| ResultKind::Success);
-        stage
+        }
     }
 
     fn run(&mut self, seconds: u32, mut respond: impl FnMut(usize) -> ResultKind) -> Run {

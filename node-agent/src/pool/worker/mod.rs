@@ -17,9 +17,9 @@ mod progress;
 mod recent;
 pub(crate) mod response_ends;
 mod responses;
+mod result_kind;
 pub(crate) mod ring_reader;
 pub(crate) mod turns;
-mod result_kind;
 mod watch;
 
 use std::collections::VecDeque;

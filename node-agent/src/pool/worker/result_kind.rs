@@ -45,7 +45,9 @@ impl BatchPlace {
         let time = now - started;
         let result_kind = match mark_repeat(request, pool.judge(id, status, time)) {
             // Bad inputs of one session cannot move to another replica, and a restart would end all other sessions.
-            ResultKind::Refusal | ResultKind::Failure(_) if request.session().is_some() => ResultKind::Neutral,
+            ResultKind::Refusal | ResultKind::Failure(_) if request.session().is_some() => {
+                ResultKind::Neutral
+            }
             result_kind => result_kind,
         };
         // The client decides how long a WebSocket lasts, so this time does not show the speed of the replica.
@@ -130,7 +132,8 @@ impl Pool {
             .stage(self.stage.stage)
             .map_or(Duration::MAX, |stage| stage.timeout);
         // The request has spent its time in a queue, or its client has left early.
-        let had_no_chance = fault == FailureKind::Timeout && time < timeout.min(self.spec.longest_timeout()) / 2;
+        let had_no_chance =
+            fault == FailureKind::Timeout && time < timeout.min(self.spec.longest_timeout()) / 2;
         if had_no_chance || self.is_excused(request) {
             ResultKind::Neutral
         } else {

@@ -68,7 +68,9 @@ impl Run<'_> {
             (FailureKind::Timeout, _) => "did not respond in time".into(),
             (_, Some(text)) => trim_error(&self.process.mask.text(text.clone())),
             (FailureKind::Status(status), None) => format!("responded with status {status}"),
-            (FailureKind::BrokenStream, None) => "closed the connection before the end of its response".into(),
+            (FailureKind::BrokenStream, None) => {
+                "closed the connection before the end of its response".into()
+            }
         })
     }
 }

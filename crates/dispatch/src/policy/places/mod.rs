@@ -90,7 +90,9 @@ impl Places {
         let room = free.saturating_sub(reserved - upstream.reserved);
         upstream.last_batch = upstream.last_batch.max(number);
         if requests <= room {
-            upstream.reported = upstream.reported.and_then(|reported| reported.checked_sub(requests));
+            upstream.reported = upstream
+                .reported
+                .and_then(|reported| reported.checked_sub(requests));
         } else {
             upstream.reported = None;
         }
@@ -292,8 +294,8 @@ impl UpstreamState {
             self.reserved = self.reserved.min(needed);
         }
         if self.reserved == 0 {
- self.reserved_until = None;
-}
+            self.reserved_until = None;
+        }
     }
 
     /// Returns the room to report, or `None` if what the upstream assumes is good enough.
@@ -309,10 +311,10 @@ impl UpstreamState {
                 && reported.is_multiple_of(batch_size) == room.is_multiple_of(batch_size)
         });
         if is_good_enough && !self.needs_answer {
- return None;
-}
- self.reported = Some(room);
- Some(room)
+            return None;
+        }
+        self.reported = Some(room);
+        Some(room)
     }
 }
 

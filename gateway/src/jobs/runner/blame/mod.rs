@@ -230,8 +230,8 @@ impl<T> JobBlame<T> {
         // The first repeat follows no success, so its failure says nothing about neighbors.
         let needs_isolation = may_be_victim && suspect.failures != 1 && GROUP_SIZES[suspect.isolation] > 1;
         if needs_isolation {
- suspect.isolation += 1;
-}
+            suspect.isolation += 1;
+        }
         suspect.failures += 1;
         let skips_repeats = self.failed_without_success >= MAX_FAILED_JOBS_WITHOUT_SUCCESS;
         if !skips_repeats && (suspect.failures < MAX_FAILURES || needs_isolation) {
@@ -242,7 +242,8 @@ impl<T> JobBlame<T> {
             self.bad_batches.truncate(MAX_BATCHES);
         }
         if is_overdue || skips_repeats {
-            self.failed_without_success = (self.failed_without_success + 1).min(2 * MAX_FAILED_JOBS_WITHOUT_SUCCESS);
+            self.failed_without_success =
+                (self.failed_without_success + 1).min(2 * MAX_FAILED_JOBS_WITHOUT_SUCCESS);
         } else {
             self.bad_in_a_row = self.bad_in_a_row.saturating_add(1);
         }
@@ -434,7 +435,9 @@ impl<T> JobBlame<T> {
     }
 
     fn has_success_since(&self, time: Instant) -> bool {
-        self.latest_success.as_ref().is_some_and(|it| it.time.start >= time)
+        self.latest_success
+            .as_ref()
+            .is_some_and(|it| it.time.start >= time)
     }
 
     fn has_dead_engine(&self, time: Instant) -> bool {

@@ -12,7 +12,11 @@ use super::*;
 
 const TICK: Duration = Duration::from_millis(100);
 const SECOND: u32 = 10;
-const SCOPES: [ErrorScope; 3] = [ErrorScope::Contained, ErrorScope::Spreading, ErrorScope::DeadEngine];
+const SCOPES: [ErrorScope; 3] = [
+    ErrorScope::Contained,
+    ErrorScope::Spreading,
+    ErrorScope::DeadEngine,
+];
 
 /// Times are in ticks.
 struct Route {
