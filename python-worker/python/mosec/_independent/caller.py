@@ -5,6 +5,7 @@ import asyncio
 from mosec._calls import waiters
 from mosec._calls.callee import InterruptedCallError
 from mosec._calls.scope import Scope, Scopes, current
+from mosec._independent.codec import Codec
 from mosec._independent.concurrent import ConcurrentLoop, _Call
 from mosec._independent.time_limit import TimeLimit
 from mosec.errors import CallError
@@ -14,8 +15,8 @@ from mosec.worker import Worker
 class CallerLoop(ConcurrentLoop):
     """Gives each request a scope for its calls."""
 
-    def __init__(self, worker: Worker, size: int, limit: TimeLimit) -> None:
-        super().__init__(worker, size, limit)
+    def __init__(self, worker: Worker, size: int, limit: TimeLimit, codec: Codec) -> None:
+        super().__init__(worker, size, limit, codec)
         self._scopes = Scopes(worker, limit.timeout)
 
     async def _cancel(self, task: asyncio.Task[None]) -> None:

@@ -11,14 +11,15 @@ import sysconfig
 import threading
 import time
 import traceback
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
 from typing import Any
 
 from mosec import _old_names, _traces
-from mosec._batching.forward import CLEAN_UP_SECONDS, with_context
+from mosec._batching.forward import CLEAN_UP_SECONDS
+from mosec._independent.codec import Codec, PlainCodec
 from mosec._independent.connection import Exchange, replace_process, serve_requests
 from mosec._independent.loop_time import LoopTime
 from mosec._independent.time_limit import TimeLimit
@@ -60,12 +61,14 @@ class ConcurrentLoop:
     """Handles each request in a task of its own."""
 
     _channel: Channel
-    _create_exchange: Callable[..., Exchange] = Exchange
 
-    def __init__(self, worker: Worker, size: int, limit: TimeLimit) -> None:
+    def __init__(self, worker: Worker, size: int, limit: TimeLimit, codec: Codec | None = None) -> None:
         """`size`: maximum number of `forward` calls at the same time."""
+        if codec is None:
+            codec = PlainCodec(worker)
         self._worker = worker
-        self._forward = with_context(worker.forward)
+        self._create_exchange = codec.create_exchange
+        self._forward = codec.forward
         self._label = worker_label(worker)
         self._size = size
         self._limit = limit

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from mosec import _old_names
 from mosec._batching.items import reject_groups
+from mosec._independent.codec import Codec, PlainCodec
 from mosec._independent.concurrent import ConcurrentLoop
 from mosec._independent.steps import StepLoop
 from mosec._independent.time_limit import TimeLimit
@@ -53,18 +54,23 @@ def _event_loop() -> Iterator[asyncio.Runner]:
 
 def _create_loop(worker: Worker, spec: WorkerSpec, size: int, limit: TimeLimit) -> ConcurrentLoop:
     if isinstance(worker, WebSocketWorker):
-        from mosec._independent.websocket_loop import WebSocketLoop
+        from mosec._independent.websocket_loop import WebSocketCodec, WebSocketLoop
 
-        return WebSocketLoop(worker, size, limit, spec["max_request_bytes"])
-    if has_tensors(type(worker)):
-        from mosec._independent.tensors import ConcurrentTensorLoop, TensorCallerLoop
-
-        return (TensorCallerLoop if "calls" in spec else ConcurrentTensorLoop)(worker, size, limit)
+        return WebSocketLoop(worker, size, limit, WebSocketCodec(worker, limit, spec["max_request_bytes"]))
+    codec = _create_codec(worker)
     if "calls" in spec:
         from mosec._independent.caller import CallerLoop
 
-        return CallerLoop(worker, size, limit)
-    return ConcurrentLoop(worker, size, limit)
+        return CallerLoop(worker, size, limit, codec)
+    return ConcurrentLoop(worker, size, limit, codec)
+
+
+def _create_codec(worker: Worker) -> Codec:
+    if has_tensors(type(worker)):
+        from mosec._independent.tensors import TensorCodec
+
+        return TensorCodec(worker)
+    return PlainCodec(worker)
 
 
 def _run_async(channel: Channel, worker_class: type[Worker], spec: WorkerSpec, size: int, limit: TimeLimit) -> None:

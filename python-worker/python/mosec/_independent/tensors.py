@@ -4,8 +4,7 @@ import functools
 from typing import Any
 
 from mosec import errors
-from mosec._independent.caller import CallerLoop
-from mosec._independent.concurrent import ConcurrentLoop
+from mosec._batching.forward import with_context
 from mosec._independent.connection import Exchange
 from mosec._responses.complete import JSON
 from mosec._tensors.forward import TensorForward
@@ -14,6 +13,7 @@ from mosec._tensors.responses import encode_outputs
 from mosec._tensors.signature import checked_arrays
 from mosec.context import Context
 from mosec.response import Response
+from mosec.worker import Worker
 
 
 class _TensorExchange(Exchange):
@@ -27,17 +27,15 @@ class _TensorExchange(Exchange):
         return self._tensors.decode_body(self.state.flags(), self.state.headers(), memoryview(self._body.payload))
 
 
-class ConcurrentTensorLoop(ConcurrentLoop):
+class TensorCodec:
     """Decodes and encodes tensors around each call of `forward`."""
 
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
-        self._tensors = TensorForward(self._worker)
-        self._create_exchange = functools.partial(_TensorExchange, self._tensors)
-        self._forward_arrays = self._forward
-        self._forward = self._forward_request
+    def __init__(self, worker: Worker) -> None:
+        self._forward_arrays = with_context(worker.forward)
+        self._tensors = TensorForward(worker)
+        self.create_exchange = functools.partial(_TensorExchange, self._tensors)
 
-    async def _forward_request(self, data: Any, context: Context) -> Any:
+    async def forward(self, data: Any, context: Context) -> Any:
         if isinstance(data, bytes):  # a description of the model
             return Response(data, content_type=JSON)
         request = data if isinstance(data, Request) else self._tensors.decoder.from_example(data)
@@ -51,7 +49,3 @@ class ConcurrentTensorLoop(ConcurrentLoop):
             return Response(text, content_type=JSON)
         headers = {LENGTH_HEADER: str(len(text)), "content-type": "application/octet-stream"}
         return Response(b"".join([text, *pieces]), headers=headers)
-
-
-class TensorCallerLoop(ConcurrentTensorLoop, CallerLoop):
-    """The same for a worker with `calls`."""

@@ -7,25 +7,34 @@ import inspect
 from collections.abc import AsyncIterator
 from typing import Any, cast
 
+from mosec._batching.forward import with_context
 from mosec._independent.caller import CallerLoop
 from mosec._independent.concurrent import _Call
 from mosec._independent.time_limit import TimeLimit
 from mosec._independent.websocket import WebSocket
 from mosec._options.stage import require, seconds
 from mosec.context import Context
+from mosec.worker import WebSocketWorker
 
 # Time for which a process that stops waits until the gateway has read a close frame.
 _CLOSE_SECONDS = 1.0
 
 
-class WebSocketLoop(CallerLoop):
-    def __init__(self, worker: Any, size: int, limit: TimeLimit, max_bytes: int) -> None:
-        super().__init__(worker, size, limit)
-        name, names = type(worker).__qualname__, worker.subprotocols
+class WebSocketCodec:
+    """Gives `forward` the messages of a connection. Raises an error if the worker has an invalid setting."""
+
+    def __init__(self, worker: WebSocketWorker, limit: TimeLimit, max_bytes: int) -> None:
+        self.forward = with_context(worker.forward)
+        name = type(worker).__qualname__
+        names = worker.subprotocols
         is_list = isinstance(names, list | tuple) and all(isinstance(each, str) and each for each in names)
         require(is_list, f'expected a list such as ["realtime"] as {name}.subprotocols, found {names!r}')
         max_silence = seconds(f"{name}.max_silence", worker.max_silence)
-        self._create_exchange = functools.partial(WebSocket, limit, max_bytes, max_silence)
+        self.create_exchange = functools.partial(WebSocket, limit, max_bytes, max_silence)
+
+
+class WebSocketLoop(CallerLoop):
+    """Keeps a request open while `forward` reads and sends messages. Needs a `WebSocketCodec`."""
 
     async def run_example(self, example: Any) -> None:
         """Runs a connection whose only message is the example."""
