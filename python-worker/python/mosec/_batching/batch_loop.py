@@ -8,15 +8,15 @@ import contextlib
 import gc
 import time
 from collections.abc import Callable, Mapping, Sequence
-from types import MethodType
 from typing import Any
 
 from mosec import _facts, _progress, _traces, errors
+from mosec._batching.codec import BatchCodec
 from mosec._batching.events import EventSender
 from mosec._batching.forward import Forward
 from mosec._batching.grouped_batch import GroupedBatches
 from mosec._batching.items import needs_groups
-from mosec._batching.open_batches import OpenLimits
+from mosec._batching.open_batches import OpenLimits, parse_limits
 from mosec._batching.out_of_memory import is_out_of_memory
 from mosec._batching.result_encoder import ResultEncoder
 from mosec._native import Channel
@@ -30,10 +30,8 @@ from mosec._results.batch import batch_results
 from mosec.context import Context
 from mosec.errors import MosecTimeoutError
 from mosec.log import MAX_IDS, current_request_ids, internal_logger
-from mosec.worker import INGRESS, SSEWorker, Worker, decode_without_body, header_names, worker_label
+from mosec.worker import SSEWorker, Worker, header_names, worker_label
 
-# Default codec between stages. User code may replace it in the class later.
-_DESERIALIZE_IPC = Worker.deserialize_ipc
 # Takes the place of a response if the request must run in another process.
 _NO_RESPONSE = -1, b""
 
@@ -44,26 +42,32 @@ Responses = dict[int, tuple[int, Any]]
 class BatchLoop:
     """Takes batches from the channel, runs them and sends a response for each item."""
 
-    _groups: type[GroupedBatches] = GroupedBatches
-
     def __init__(
-        self, channel: Channel, worker: Worker, forward: Forward, timeout: float, may_repeat: bool = True
+        self,
+        channel: Channel,
+        worker: Worker,
+        forward: Forward,
+        timeout: float,
+        may_repeat: bool = True,
+        codec: BatchCodec | None = None,
     ) -> None:
         """`may_repeat`: whether `forward` may get an item again after a failed call."""
-        self._channel = channel
+        if codec is None:
+            codec = BatchCodec(worker, forward.keys, ResultEncoder(worker))
+        self.codec = codec
+        self.encoder = codec.encoder
+        self.channel = channel
         # The clients of an `SSEWorker` would get its events twice.
         self.may_repeat = may_repeat and not isinstance(worker, SSEWorker)
         self.keys = forward.keys if forward.keys.methods else None
         self._needs_groups = needs_groups(worker) or self.keys is not None
         self._label = worker_label(worker)
         self._batching = worker.max_batch_size > 1
+        #: Whether a half of a batch may need its payloads again.
+        self.may_halve = self.may_repeat and self._batching
         self._forward = forward
         self._call: Callable[[Any, Any], Any] = forward.call
-        # Look up codecs for each item, as MOSEC does, because user code may replace them.
         self.worker = worker
-        self.encoder = ResultEncoder(worker)
-        self._default_deserialize_ipc = MethodType(_DESERIALIZE_IPC, worker)
-        self._zero_copy = worker.zero_copy
         self._forward_started = channel.forward_started
         self._forward_ended = channel.forward_ended
         self._header_names = frozenset(header_names(type(worker)))
@@ -78,7 +82,7 @@ class BatchLoop:
         self._started_at = 0.0
         self._is_forward_running = False
         # The positions that `forward` has got in the running batch, if it runs without groups.
-        self._forwarded: Sequence[int] = ()
+        self.forwarded: Sequence[int] = ()
         # Set after an error that leaves the GPU unusable. The process is replaced after its next responses.
         self.fatal_reason: str | None = None
         self._event_sender: EventSender | None = None
@@ -91,16 +95,19 @@ class BatchLoop:
         before_import(("opentelemetry",), self._follow_traces)
         token = current_request_ids.set(lambda: ",".join(self._current_ids(MAX_IDS)))
         try:
-            if self._needs_groups:
-                known = {name: value for name, value in (open_limits or {}).items() if name in OpenLimits._fields}
-                self._run_grouped_batches(OpenLimits(**known) if known else None)
-            else:
-                self._run_batches()
+            self.take_batches(open_limits or {})
         finally:
             current_request_ids.reset(token)
 
+    def take_batches(self, open_limits: Mapping[str, int]) -> None:
+        """Takes each batch from the channel, and decides how it is divided among the calls of `forward`."""
+        if self._needs_groups:
+            self._run_grouped_batches(parse_limits(open_limits))
+        else:
+            self._run_batches()
+
     def _run_batches(self) -> None:
-        next_batch, respond, batching = self._channel.next_batch, self._channel.respond, self._batching
+        next_batch, respond, batching = self.channel.next_batch, self.channel.respond, self._batching
         while (received := next_batch()) is not None:
             batch, items = received
             self.batch = batch
@@ -108,28 +115,28 @@ class BatchLoop:
             # response.
             del received
             if batching:
-                self._forwarded = ()
-                results = self._run_batch(items)
+                self.forwarded = ()
+                results = self.run_batch(items)
                 del items
                 self.respond_to(results)
                 del results  # release the results now, not after the next batch
             elif len(items) == 1:
-                code, payload = self._run_item((0,), *items.pop())
+                code, payload = self._run_item((0,), items.pop())
                 respond(batch, [code], [payload])
                 del payload
                 if self.fatal_reason:
-                    gpu_errors.replace_process(self._channel, self.fatal_reason, ())
+                    gpu_errors.replace_process(self.channel, self.fatal_reason, ())
             else:
                 results = {}
                 while items and not self.fatal_reason:
                     position = len(results)
-                    results[position] = self._run_item((position,), *items.pop(0))
+                    results[position] = self._run_item((position,), items.pop(0))
                 self.respond_to(results)
                 del results
 
     def _run_grouped_batches(self, limits: OpenLimits | None) -> None:
-        while (received := self._channel.next_batch()) is not None:
-            batches = GroupedBatches(self, self._channel, self.worker.max_batch_size, limits)
+        while (received := self.channel.next_batch()) is not None:
+            batches = GroupedBatches(self, self.channel, self.worker.max_batch_size, limits)
             batches.add(received[0], enumerate(received[1]))
             del received
             batches.run()
@@ -144,12 +151,12 @@ class BatchLoop:
     def _replace_process(self, reason: str, responses: Responses) -> None:
         if final := {position: response for position, response in responses.items() if response is not _NO_RESPONSE}:
             self._send(final)
-        started = self._request_ids(self._forwarded)
-        gpu_errors.replace_process(self._channel, reason, [int(id_, 16) for id_ in started])
+        started = self._request_ids(self.forwarded)
+        gpu_errors.replace_process(self.channel, reason, [int(id_, 16) for id_ in started])
 
     def _send(self, responses: Responses) -> None:
         codes, payloads = zip(*responses.values(), strict=True)
-        self._channel.respond(self.batch, list(codes), list(payloads), list(responses))
+        self.channel.respond(self.batch, list(codes), list(payloads), list(responses))
 
     def on_alarm(self, _signum: int, _frame: Any) -> bool:
         """Raises an error in a `forward` that exceeds its time limit. For other alarms, returns whether it runs."""
@@ -160,14 +167,15 @@ class BatchLoop:
             raise error
         return self._is_forward_running
 
-    def _run_item(self, position: tuple[int], flags: int, data: Any) -> tuple[int, Any]:
+    def _run_item(self, position: tuple[int], item: tuple[int, Any]) -> tuple[int, Any]:
+        flags, data = item
         self.positions = position
         try:
-            return self.encoder.encode(flags, self._timed_forward(self.decode(flags, data)))
+            return self.encoder.encode(flags, self._timed_forward(self.codec.decode(flags, data, self)))
         except FAILURES as error:
             return self.error_response(error)
 
-    def _run_batch(self, items: list[tuple[int, Any]]) -> Responses:
+    def run_batch(self, items: list[tuple[int, Any]]) -> Responses:
         """Calls `forward` once with all items that could be decoded. Codec errors fail only the item they belong to."""
         responses: Responses = {}
         positions, inputs = [], []
@@ -175,7 +183,7 @@ class BatchLoop:
         for position, (flags, data) in enumerate(items):
             current[0] = position
             try:
-                inputs.append(self.decode_for_batch(flags, data))
+                inputs.append(self.codec.decode_for_batch(flags, data, self))
                 positions.append(position)
             except FAILURES as error:
                 responses[position] = self.error_response(error)
@@ -183,7 +191,7 @@ class BatchLoop:
             return responses
         self.positions = positions
         if not self.fatal_reason:
-            self._forwarded = positions
+            self.forwarded = positions
         try:
             results = self.forward_group(inputs)
         except FAILURES as error:
@@ -196,7 +204,7 @@ class BatchLoop:
             if needs_collection:
                 gc.collect()
             self.respond_to(responses)
-            halves = self._groups(self, self._channel, (len(positions) + 1) // 2)
+            halves = GroupedBatches(self, self.channel, (len(positions) + 1) // 2)
             ran_for = time.monotonic() - self._started_at
             halves.add(self.batch, ((position, items[position]) for position in positions), ran_for)
             halves.run()
@@ -282,7 +290,7 @@ class BatchLoop:
         states = [context._state for context in self.contexts or ()]
         for position in () if states else self.positions:
             with contextlib.suppress(IndexError):  # the item has ended
-                states.append(self._channel.request_state(self.batch, position))
+                states.append(self.channel.request_state(self.batch, position))
         if not (requests := [lines for state in states if (lines := state.headers())]):
             return self._forward.call(data, ctx)
         with _traces.in_batch(f"{type(self.worker).__name__}.forward", requests):
@@ -293,36 +301,13 @@ class BatchLoop:
         return contexts if self._batching else contexts[0]
 
     def context(self, batch: int, position: int) -> Context:
-        return Context(self._channel.request_state(batch, position), self._header_names)
-
-    def may_give_back(self, flags: int) -> bool:
-        """Returns whether another worker can decode a request again. The codec for Redis reads its data only once."""
-        return self.may_repeat and bool(flags & INGRESS or self.worker.deserialize_ipc == self._default_deserialize_ipc)
-
-    def decode_for_batch(self, flags: int, data: Any) -> Any:
-        """Decodes a copy if a half of the batch may need the payload again, because user code may modify it."""
-        return self.decode(flags, data[:] if self.may_repeat and self._batching else data)
-
-    def decode(self, flags: int, data: Any) -> Any:
-        if flags & INGRESS:
-            if not data:
-                return decode_without_body(self.worker, data, self.context(self.batch, self.positions[0]))
-            return self.worker.deserialize(data)
-        # Large results of the previous stage are views of shared memory. The default codec copies the data out of it.
-        # Other codecs get a copy that they may modify, as in MOSEC, unless the class sets `zero_copy`.
-        if (
-            type(data) is memoryview
-            and not self._zero_copy
-            and self.worker.deserialize_ipc != self._default_deserialize_ipc
-        ):
-            data = bytearray(data)
-        return self.worker.deserialize_ipc(data)
+        return Context(self.channel.request_state(batch, position), self._header_names)
 
     def error_response(self, error: BaseException) -> tuple[int, bytes]:
         """Logs an error of the requests at `positions`, and returns their response."""
         if not self.fatal_reason:
             self.fatal_reason = gpu_errors.find_fatal(error)
-        elif self.contexts is None and not set(self.positions) <= set(self._forwarded):
+        elif self.contexts is None and not set(self.positions) <= set(self.forwarded):
             return _NO_RESPONSE  # the fatal error belongs to another call
         code, payload = failure.report(error, self._label, ",".join(self._current_ids()))
         if code == errors.INFERENCE and _progress.send is not None:

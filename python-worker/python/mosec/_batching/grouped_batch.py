@@ -7,8 +7,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from mosec import _progress
-from mosec._batching import items
-from mosec._batching.groups import Item, ItemQueue
+from mosec._batching.groups import Item
 from mosec._batching.keys import SharedKey
 from mosec._batching.open_batches import OpenBatches, OpenLimits, OpenRequest, Received
 from mosec._batching.out_of_memory import is_out_of_memory
@@ -17,7 +16,6 @@ from mosec._process import gpu_errors
 from mosec._responses.failure import FAILURES
 from mosec.errors import MosecTimeoutError
 from mosec.response import Response
-from mosec.worker import splits
 
 if TYPE_CHECKING:
     from mosec._batching.batch_loop import BatchLoop
@@ -39,10 +37,14 @@ class GroupedBatches:
 
     def __init__(self, loop: "BatchLoop", channel: Channel, max_size: int, limits: OpenLimits | None = None) -> None:
         """`forward` gets up to `max_size` items at a time. Without `limits`, no further batches are taken."""
-        self._loop, self._channel, self._worker, self._max_size = loop, channel, loop.worker, max_size
+        self._loop = loop
+        self._channel = channel
+        self._codec = loop.codec
+        self._max_size = max_size
         self._open = OpenBatches(channel, max_size, limits)
-        self._queue = ItemQueue(max_size, self._worker.max_batch_cost or math.inf)
-        self._limits, self._splits = limits, splits(self._worker)
+        self._queue = self._codec.create_queue(max_size)
+        self._limits = limits
+        self._splits = self._codec.splits()
         #: Groups of the newest batch that each other node gets.
         self._moved_groups = 0.0
         #: Long lists that wait for the successor of this process. Their items are not in the queue.
@@ -112,8 +114,9 @@ class GroupedBatches:
             return
         self._select([request])
         try:
-            request.data = self._loop.decode_for_batch(request.flags, request.payload)
-            costs, request.results = self._split(request), {}
+            request.data = self._codec.decode_for_batch(request.flags, request.payload, self._loop)
+            costs = self._codec.split(request)
+            request.results = {}
         except FAILURES as error:
             self._fail([request], error)
         else:
@@ -121,20 +124,10 @@ class GroupedBatches:
                 self._queue.add(request.key, costs, request.batch_keys)
                 self._finish_if_complete(request)
 
-    def _split(self, request: OpenRequest) -> list[float]:
-        """Sets the items of a decoded request and their keys. Returns their costs."""
-        request.items = items.split(self._worker, request.data)
-        if keys := self._loop.keys:
-            request.batch_keys = [keys.of(item, request.context) for item in request.items]
-        return items.costs(self._worker, request.items, len(request.payload))
-
-    def _join(self, request: OpenRequest, results: list[Any]) -> Any:
-        return items.join(self._worker, request.data, results)
-
     def _leave_for_other_worker(self, request: OpenRequest, costs: list[float]) -> bool:
         """Leaves a long list for another node or for the successor (ADR 67). Returns false if it runs here."""
         groups = self._queue.count_groups(len(costs), sum(costs))
-        may_leave = not request.has_started and self._loop.may_give_back(request.flags)
+        may_leave = not request.has_started and self._loop.may_repeat and self._codec.can_decode_again(request.flags)
         if groups <= _FEW_GROUPS or self._limits is None or not may_leave:
             return False
         saved = min(groups, self._queue.groups_of_lists() - self._moved_groups)
@@ -233,7 +226,7 @@ class GroupedBatches:
         All their items must run again, because `join_results` may rely on what `forward` has stored in them.
         """
         for request in self._requests_of(group):
-            if not all(map(items.is_immutable, request.items)):
+            if self._codec.is_mutable(request):
                 self._prepare(request)
 
     def _requests_of(self, group: list[Item]) -> list[OpenRequest]:
@@ -253,7 +246,7 @@ class GroupedBatches:
         self._select([request])
         try:
             results = [request.results[index] for index in range(len(request.items))]
-            result = self._join(request, results)
+            result = self._codec.join(request, results)
         except FAILURES as error:
             self._fail([request], error)
         else:

@@ -2,7 +2,7 @@
 
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -33,6 +33,14 @@ class OpenLimits(NamedTuple):
     other_nodes: int = 1
     #: Replaces `requests` if the items have batch keys, because each key needs enough of them for a group.
     requests_with_keys: int = 256
+
+
+def parse_limits(limits: Mapping[str, int]) -> OpenLimits | None:
+    """Reads the limits that a node agent has sent, if any. Ignores those of later releases."""
+    known = {name: value for name, value in limits.items() if name in OpenLimits._fields}
+    if not known:
+        return None
+    return OpenLimits(**known)
 
 
 @dataclass(slots=True)
