@@ -3,6 +3,8 @@
 use mosec_dispatch::retry::WorkerEnd;
 use rustix::process::Signal;
 
+use super::engine_report::EngineEnd;
+
 /// How a process ended.
 pub(crate) struct Exit {
     /// Description for logs and for the status of the worker.
@@ -51,20 +53,28 @@ pub(super) fn describe_lost_status((reason, end): (String, WorkerEnd)) -> Exit {
     Exit { text, end }
 }
 
-/// Describes how an engine ended. `report`: the text from `engine_process.py`, which is the same in all releases.
+/// Describes how an engine ended. `report`: the text from `engine_process.py`.
 pub(super) fn describe_engine_failure(
     report: String,
     explain_kill: impl FnOnce() -> (String, WorkerEnd),
 ) -> Exit {
-    let number_after = |start| report.strip_prefix(start)?.split(' ').next()?.parse::<i32>().ok();
-    // A shell adds 128 to the signal that has ended its command.
-    let of_shell = number_after("the engine exited with code ").filter(|code| (129..160).contains(code));
-    let signal = number_after("the engine was killed by signal ").or(of_shell.map(|code| code - 128));
-    let (text, end) = match (signal == Some(9)).then(explain_kill) {
-        Some((reason, end @ WorkerEnd::OutOfMemory)) => (format!("{report}, {reason}"), end),
-        _ => (report, signal.map_or(WorkerEnd::Crashed, end_by)),
+    let Some(signal) = EngineEnd::from_report(&report).and_then(EngineEnd::signal) else {
+        return Exit {
+            text: report,
+            end: WorkerEnd::Crashed,
+        };
     };
-    Exit { text, end }
+    if signal == Signal::KILL.as_raw() {
+        let (reason, end) = explain_kill();
+        if end == WorkerEnd::OutOfMemory {
+            let text = format!("{report}, {reason}");
+            return Exit { text, end };
+        }
+    }
+    Exit {
+        text: report,
+        end: end_by(signal),
+    }
 }
 
 fn end_by(signal: i32) -> WorkerEnd {

@@ -1,10 +1,11 @@
 //! Keeps replicas running. The [`lifecycle`] of each [`replica`] starts its worker [`process`], and replaces it when it ends.
 //!
-//! [`run`] watches one process, [`stop`] ends it, and [`exit`] explains its end.
+//! [`run`] watches one process, [`stop`] ends it, and [`exit`] explains its end, for an engine from its [`engine_report`].
 //! With `preload`, the process is a [`fork`] of a [`template`].
 
 mod backoff;
 mod engine_metrics;
+mod engine_report;
 mod exit;
 mod fork;
 mod inputs;

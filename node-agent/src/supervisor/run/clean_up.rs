@@ -8,6 +8,7 @@ use mosec_types::spec::conda;
 
 use super::Run;
 use crate::pool::worker::ring_reader::drain_ring;
+use crate::supervisor::engine_report::StartFailure;
 use crate::supervisor::exit::{Exit, describe_engine_failure};
 use crate::supervisor::run_end::{RunEnd, Suspicion};
 
@@ -18,13 +19,15 @@ const FAILURE_GRACE: Duration = Duration::from_secs(1);
 
 /// Adds the likely cause to an error of `engine_process.py` on a cluster, where users do not see the engine's output.
 fn explain_engine_start(error: String, last_line: &str) -> String {
-    if error.ends_with("': No such file or directory") {
-        format!("{error}; help: add its package to `requirements` or `conda`")
-    } else if error.contains("read its output") && !last_line.is_empty() {
-        let hint = conda::hint(last_line).map_or(String::new(), |hint| format!("; help: {hint}"));
-        format!("{error}; it ends with: {last_line}{hint}")
-    } else {
-        error
+    match StartFailure::from_report(&error) {
+        Some(StartFailure::MissingProgram) => {
+            format!("{error}; help: add its package to `requirements` or `conda`")
+        }
+        Some(StartFailure::EarlyEnd) if !last_line.is_empty() => {
+            let hint = conda::hint(last_line).map_or(String::new(), |hint| format!("; help: {hint}"));
+            format!("{error}; it ends with: {last_line}{hint}")
+        }
+        Some(StartFailure::EarlyEnd) | None => error,
     }
 }
 

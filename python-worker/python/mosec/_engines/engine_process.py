@@ -19,7 +19,7 @@ import urllib.parse
 from collections.abc import Container
 
 from mosec import _native
-from mosec._engines import interpreter
+from mosec._engines import interpreter, reports
 from mosec._native import Channel
 from mosec._spec import StageSpec, WorkerSpec
 from mosec.log import internal_logger
@@ -62,11 +62,7 @@ def run(channel: Channel, spec: WorkerSpec) -> int:
             umask=-1 if (umask := spec.get("umask")) is None else umask,
         )
     except OSError as error:
-        program = address.command[0]
-        hint = ": the command runs without a shell, so pass variables in `env`" if "=" in program else ""
-        if advice := _native.conda_hint(str(error)):
-            hint = f"; help: {advice}"
-        channel.report_failed_start(f"cannot start {program!r}: {error.strerror or error}{hint}")
+        channel.report_failed_start(reports.cannot_start(address.command[0], error))
         return 1
     try:
         problem = _supervise(channel, process, address, stage, name)
@@ -162,10 +158,8 @@ def _supervise(
         ends.put(None)
 
     def wait_for_exit() -> None:
-        early = " before it was ready: read its output in the log (`mosectl logs` on a cluster)"
-        if process.wait() == 0:
-            early += "; the server must stay in the foreground, without `&` or an option such as --daemon"
-        ends.put(f"the engine {_describe_exit(process)}{'' if is_ready.is_set() else early}")
+        return_code = process.wait()
+        ends.put(reports.has_ended(return_code, is_ready.is_set()))
 
     def check_health() -> None:
         problem = _wait_until_ready(address, health, timeout, start_timeout, ready)
@@ -222,11 +216,6 @@ def _wait_until_unhealthy(address: _Address, health: str, timeout: float, health
         last_response = time.monotonic()
         errors = 0 if problem is None else errors + 1
     return f"restarting the engine: {health} {problem} {errors} times in a row"
-
-
-def _describe_exit(process: subprocess.Popen[bytes]) -> str:
-    code = process.wait()
-    return f"exited with code {code}" if code >= 0 else f"was killed by signal {-code}"
 
 
 def _stop(process: subprocess.Popen[bytes]) -> None:
