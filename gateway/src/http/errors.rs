@@ -8,7 +8,8 @@ use hyper::header::{
 };
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, StatusCode};
-use mosec_dispatch::large;
+/// Also marks the response for this error, in its extensions.
+pub(crate) use mosec_dispatch::large::OversizeResult;
 use mosec_types::ErrorCode;
 use mosec_types::error::ClientRetry;
 use serde_json::json;
@@ -28,10 +29,6 @@ pub(crate) const X_SHOULD_RETRY: HeaderName = HeaderName::from_static("x-should-
 pub(crate) const MOSEC_TIMEOUT: HeaderName = HeaderName::from_static("mosec-timeout");
 /// A restarted worker is usually ready after a second.
 const RETRY_AFTER_SECONDS: HeaderValue = HeaderValue::from_static("1");
-
-/// In the extensions of an error: the result was too large for a link, as that of another attempt would be.
-#[derive(Clone)]
-pub(crate) struct OversizeResult;
 
 /// The form in which a client gets errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -177,14 +174,16 @@ impl RequestError {
             .text
             .or_else(|| name_limit(code, format, route, config).map(Bytes::from));
         let cause = text.as_deref().and_then(explain_text);
-        let is_oversize = code == ErrorCode::Worker && text.as_deref() == Some(large::TOO_LARGE.as_bytes());
+        let is_oversize = text
+            .as_deref()
+            .is_some_and(|text| OversizeResult::matches(code, text));
         let mut response = text_response(code, text);
         let may_have_run = was_queued && route.needed_stages.len() > 1;
         if is_oversize {
             response.extensions_mut().insert(OversizeResult);
             if format != ErrorFormat::Text {
                 *response.body_mut() =
-                    Bytes::from(format!("{}: {}", large::TOO_LARGE, hint::RESULT_SIZE)).into();
+                    Bytes::from(format!("{}: {}", OversizeResult::TEXT, hint::RESULT_SIZE)).into();
             }
         }
         if is_oversize || (was_queued && code == ErrorCode::BodyTooLarge) {

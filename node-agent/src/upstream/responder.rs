@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mosec_dispatch::large::{self, TOO_LARGE};
+use mosec_dispatch::large::{self, OversizeResult};
 use mosec_dispatch::retry::FailureCause;
 use mosec_dispatch::{Outcome, Payload, ResponseSink, Returned, Tunnel, job};
 use mosec_link::frame::Frame;
@@ -68,7 +68,7 @@ impl LinkResponder {
     fn respond_through_tunnel(self: Box<Self>, mut outcome: Outcome) {
         let result = std::mem::replace(&mut outcome.payload, Payload::Bytes(Bytes::new()));
         if result.len() > large::MAX_BYTES {
-            return self.finish(self.response(ErrorCode::Worker, TOO_LARGE.into()));
+            return self.finish(self.oversize_response());
         }
         let unsent = UnsentBytes::new(result.len(), &self.batch.batches);
         tokio::spawn(async move {
@@ -92,6 +92,11 @@ impl LinkResponder {
         }
     }
 
+    #[cold]
+    fn oversize_response(&self) -> ItemResponse {
+        self.response(OversizeResult::CODE, OversizeResult::TEXT.into())
+    }
+
     fn frame(&self, responses: Vec<ItemResponse>) -> Frame {
         Frame::Responses {
             batch: self.batch.number,
@@ -108,16 +113,16 @@ impl LinkResponder {
         if let Err(error) = send(response) {
             tracing::debug!(%error, "cannot send a response");
             // This text always fits.
-            let _ = send(self.response(ErrorCode::Worker, Bytes::from_static(TOO_LARGE.as_bytes())));
+            let _ = send(self.oversize_response());
         }
         self.batch.cancel([self.item]);
         self.batch.unanswered.fetch_sub(1, Ordering::Relaxed);
     }
 
     /// Ends a stream with an error, although its worker still sends events.
-    fn abort(&self, unsent: &UnsentEvents, text: &'static str) {
+    fn abort(&self, unsent: &UnsentEvents, error: ItemResponse) {
         unsent.is_aborted.store(true, Ordering::Relaxed);
-        self.finish(self.response(ErrorCode::Worker, Bytes::from_static(text.as_bytes())));
+        self.finish(error);
     }
 
     fn is_aborted(&self) -> bool {
@@ -202,7 +207,7 @@ impl ResponseSink for LinkResponder {
             .map(|event| event.len() + EVENT_OVERHEAD_BYTES)
             .sum();
         if !unsent.add(bytes) {
-            return self.abort(unsent, TOO_SLOW);
+            return self.abort(unsent, self.response(ErrorCode::Worker, TOO_SLOW.into()));
         }
         let responses = events.iter().map(|event| ItemResponse {
             last: false,
@@ -212,7 +217,7 @@ impl ResponseSink for LinkResponder {
         let counter = unsent.clone();
         let on_written = Box::new(move || counter.record_sent(bytes));
         if self.batch.sender.send_in_order(frame, Some(on_written)).is_err() {
-            self.abort(unsent, TOO_LARGE);
+            self.abort(unsent, self.oversize_response());
         }
     }
 
@@ -322,11 +327,14 @@ mod tests {
             })
             .collect();
         let expected = [
-            (0, true, ErrorCode::Worker, TOO_LARGE.len()),
-            (1, true, ErrorCode::Worker, TOO_LARGE.len()),
+            (0, true, ErrorCode::Worker, OversizeResult::TEXT.len()),
+            (1, true, ErrorCode::Worker, OversizeResult::TEXT.len()),
             (2, true, ErrorCode::Ok, 2),
         ];
         assert_eq!(found, expected);
+        for response in &responses[..2] {
+            assert!(OversizeResult::matches(response.code, &response.payload));
+        }
     }
 
     #[tokio::test(start_paused = true)]

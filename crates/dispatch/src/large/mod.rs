@@ -3,6 +3,7 @@
 //! A batch has a [placeholder](to_placeholder) for a large request, and the agent fetches it with a [`REQUEST_TUNNEL`]. It sends
 //! a large result through a [`RESULT_TUNNEL`], and then a response without a payload.
 
+mod oversize;
 pub(crate) mod pace;
 mod spool;
 
@@ -14,6 +15,7 @@ use mosec_types::RouteIndex;
 use mosec_types::spec::MAX_CLUSTER_REQUEST_BYTES;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
+pub use self::oversize::OversizeResult;
 pub use self::pace::give_way;
 pub use self::spool::Spool;
 
@@ -27,8 +29,6 @@ pub const REQUEST_TUNNEL: u32 = 1 << 31;
 pub const RESULT_TUNNEL: u32 = 1 << 30;
 /// Lets the frames of other requests go first.
 pub const PRIORITY: i32 = -1;
-/// The error for a result above the limit. Gateways recognize this text, which agents of all releases send.
-pub const TOO_LARGE: &str = "internal error: the response is too large to be sent between nodes";
 
 /// The data that a task handles before it lets others run.
 const PIECE_BYTES: usize = 64 << 10;
