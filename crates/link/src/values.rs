@@ -114,15 +114,22 @@ impl Payload {
     }
 
     /// Same as [`Self::in_memory`], for a payload that cannot be a file.
+    ///
+    /// # Panics
+    ///
+    /// Panics for a file, which must be read in pieces. Code only gets one if it has asked for it.
     pub fn to_bytes(&self) -> Bytes {
-        debug_assert!(!matches!(self, Self::File(_)), "a file must be read in pieces");
-        self.in_memory().unwrap_or_default()
+        self.in_memory().expect("a file must be read in pieces")
     }
 }
 
+/// Compares the bytes in memory. A file is only equal to its clones.
 impl PartialEq for Payload {
     fn eq(&self, other: &Self) -> bool {
-        self.to_bytes() == other.to_bytes()
+        if let (Self::File(own), Self::File(other)) = (self, other) {
+            return Arc::ptr_eq(own, other);
+        }
+        self.in_memory() == other.in_memory()
     }
 }
 
@@ -205,4 +212,36 @@ pub struct Room {
     pub last_batch: u64,
     /// Whether the upstream must respond with its [`Demand`], because places are or were reserved for it.
     pub needs_answer: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug)]
+    struct OneByte;
+
+    impl PayloadFile for OneByte {
+        fn size(&self) -> usize {
+            1
+        }
+
+        fn read(self: Arc<Self>, _offset: usize) -> BoxFuture<'static, std::io::Result<Bytes>> {
+            Box::pin(async { Ok(Bytes::from_static(b"a")) })
+        }
+    }
+
+    #[test]
+    fn a_file_is_only_equal_to_its_clones() {
+        let file = Payload::File(Arc::new(OneByte));
+        assert_eq!(file, file.clone());
+        assert_ne!(file, Payload::File(Arc::new(OneByte)));
+        assert_ne!(file, Payload::Bytes(Bytes::new()));
+    }
+
+    #[test]
+    #[should_panic(expected = "a file must be read in pieces")]
+    fn a_file_never_passes_for_an_empty_payload() {
+        Payload::File(Arc::new(OneByte)).to_bytes();
+    }
 }

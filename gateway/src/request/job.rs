@@ -110,7 +110,7 @@ struct JobSink {
 impl ResponseSink for JobSink {
     fn respond(self: Box<Self>, mut outcome: Outcome) {
         if outcome.code == ErrorCode::Inference
-            && let text = outcome.payload.to_bytes()
+            && let Some(text) = outcome.payload.in_memory()
             && let Some(end) = memchr::memchr(0, &text)
         {
             self.job.set_exception(&text[end + 1..]);
