@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use futures_util::future::BoxFuture;
 use mosec_api::{ClientConfig, ControlClient, GatewayReport, TopologyCache, renew_periodically};
 use mosec_dispatch::{DispatchMetrics, Links, Outages, Registry};
-use mosec_link::transport::{QuicConnector, Settings};
+use mosec_link::transport::{LinkSettings, QuicConnector};
 use mosec_telemetry::{MetricsRegistry, register_identity, register_process};
 use mosec_tls::LiveIdentity;
 use mosec_types::load::LoadReport;
@@ -72,7 +72,8 @@ impl Service {
         registry.spool_dir = config.spool_dir.as_deref().map(Into::into);
         let control = ControlClient::new(ClientConfig::live(control_plane.clone(), Some(identity.clone())))
             .context("invalid control-plane addresses")?;
-        let connector = QuicConnector::new(&identity, Settings::default()).context("cannot set up QUIC")?;
+        let connector =
+            QuicConnector::new(&identity, LinkSettings::default()).context("cannot set up QUIC")?;
         let links = Links::new(Arc::new(connector), registry.clone());
         let data_dir = config.data_dir.as_deref();
         let topology_cache = data_dir.map(|dir| TopologyCache::open(dir, &identity));

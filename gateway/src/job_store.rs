@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use mosec_jobs::{Error, Location, Options, Store};
+use mosec_jobs::{Error, Location, Store, StoreOptions};
 use mosec_telemetry::Throttle;
 use mosec_types::PipelineSpec;
 use mosec_types::load::JobReport;
@@ -38,7 +38,7 @@ pub(crate) struct JobStore {
 impl JobStore {
     /// Returns `None` if the gateway has no store.
     pub(crate) fn new(config: &Config) -> anyhow::Result<Option<Self>> {
-        let (flags, defaults) = (&config.http.jobs, Options::default());
+        let (flags, defaults) = (&config.http.jobs, StoreOptions::default());
         let named = flags
             .job_store
             .clone()
@@ -69,7 +69,7 @@ impl JobStore {
             self.opened.notify_one();
             Store::new(
                 self.location.clone(),
-                Options {
+                StoreOptions {
                     max_bytes: self.max_bytes,
                     lease: self.lease,
                 },

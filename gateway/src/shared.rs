@@ -11,7 +11,7 @@ use mosec_dispatch::Registry;
 use mosec_telemetry::MetricsRegistry;
 use mosec_types::RequestId;
 
-use crate::access_log::{self, AccessLog, Entry, Line};
+use crate::access_log::{self, AccessLine, AccessLog, PendingLine};
 use crate::config::Config;
 use crate::failure_log::FailureLog;
 use crate::http::compression::Compressor;
@@ -108,10 +108,10 @@ impl Shared {
         peer: IpAddr,
         head: &mut Parts,
         body: &RequestBody,
-    ) -> Option<Arc<Entry>> {
+    ) -> Option<Arc<PendingLine>> {
         let log = self.access_log.as_ref()?;
         let forwarded = self.clients.behind_proxy(peer, &head.headers).unwrap_or_default();
-        let mut line = Line::of_request(*forwarded.first().unwrap_or(&peer), &head.method, &head.uri);
+        let mut line = AccessLine::of_request(*forwarded.first().unwrap_or(&peer), &head.method, &head.uri);
         line.request_bytes = body.length();
         if let Some(tracer) = &self.config.tracer {
             line.span = Some(tracer.begin_request(&mut head.headers));

@@ -233,7 +233,7 @@ fn run(args: Args) -> anyhow::Result<()> {
         }
     }
     config.isolation = isolation;
-    let options = service::Options {
+    let options = service::AgentOptions {
         config,
         host_resources,
         control_plane: args.control_plane,

@@ -37,7 +37,7 @@ mod upstream;
 
 pub use agent::Agent;
 pub use cluster::describe::describe_metrics;
-pub use cluster::service::{Options, Service};
+pub use cluster::service::{AgentOptions, Service};
 pub use config::Config;
 pub use host::claim::HostResources;
 pub use logs::LogLimits;

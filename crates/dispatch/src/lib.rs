@@ -30,20 +30,20 @@ pub use dispatcher::sessions::SessionTarget;
 pub use link::links::{Connect, Links};
 pub use metrics::DispatchMetrics;
 pub use metrics::stage::BatchMetrics;
-pub use mosec_link::{AffinityKey, Demand, Offer, Part, Payload, Room, Window};
+pub use mosec_link::{AffinityKey, Demand, Offer, PartialBatch, Payload, Room, Window};
 pub use outage::Outages;
 pub use policy::targets::TargetId;
 pub use policy::{
     affinity, batch, concurrency, credit, cutoff, input_failures, parts, places, queue, retry, sharing,
 };
 pub use registry::Registry;
+pub use request::class::{CallClass, QueueClass};
 pub use request::fact::Fact;
 pub use request::job_turn::JobTurn;
-pub use request::origin::{CallOrigin, Origin};
 pub use request::tunnel_response::TunnelResponse;
 pub use request::{
-    Outcome, Request, Responder, ResponseSink, Returned, Stream, Tunnel, TunnelStream, crash_check, job, pin,
-    timing,
+    Outcome, Request, Responder, ResponseSink, Returned, StreamState, Tunnel, TunnelStream, crash_check, job,
+    pin, timing,
 };
 pub use target::{BatchOwner, DispatchedBatch, Target};
 pub use traces::TracedStages;

@@ -33,14 +33,14 @@ const RETIRE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Nodes may report the window of a stage before or after its dispatcher is created.
 #[derive(Clone)]
 pub struct Registry {
-    inner: Arc<RwLock<Inner>>,
+    inner: Arc<RwLock<RegistryState>>,
     metrics: DispatchMetrics,
     /// The directory in which links receive large results. If `None`, these stay in memory.
     pub spool_dir: Option<Arc<Path>>,
 }
 
 #[derive(Default)]
-struct Inner {
+struct RegistryState {
     dispatchers: FxHashMap<StageKey, Arc<Dispatcher>>,
     windows: HashMap<StageKey, HashMap<TargetId, TargetWindow>>,
     /// The newest open link to each node, by the [`pin::short_hash`] of its name.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mosec_link::{Demand, Part};
+use mosec_link::{Demand, PartialBatch};
 use mosec_types::StageKey;
 
 use crate::request::{FailureCause, Request};
@@ -39,7 +39,7 @@ pub struct DispatchedBatch {
     /// Time for which the batch waited for further requests while a replica was free. `None` if it is not known.
     pub collected: Option<Duration>,
     /// Set if the target should wait for requests of other upstreams.
-    pub part: Option<Part>,
+    pub part: Option<PartialBatch>,
 }
 
 /// The queue that has sent a batch, and that used one of the target's credits for it.

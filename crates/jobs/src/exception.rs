@@ -1,8 +1,8 @@
 //! The exception of a failed job, which is the first line of the head of its response. Clients get only later lines.
 
-use crate::Response;
+use crate::JobResponse;
 
-impl Response {
+impl JobResponse {
     /// `line` must have no line break.
     #[must_use]
     pub fn with_exception(mut self, line: &str) -> Self {

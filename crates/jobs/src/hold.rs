@@ -33,10 +33,10 @@ pub struct Claim {
 
 /// The right to store a job's result. If all clones are dropped before that, the attempt has failed.
 #[derive(Debug, Clone)]
-pub struct Hold(Arc<State>);
+pub struct Hold(Arc<HoldState>);
 
 #[derive(Debug, Default)]
-struct State {
+struct HoldState {
     fence: Fence,
     progress: Mutex<Option<i64>>,
     started: OnceLock<Instant>,
@@ -53,9 +53,9 @@ pub(crate) struct Fence {
 
 impl Hold {
     pub(crate) fn new(fence: Fence) -> Self {
-        Self(Arc::new(State {
+        Self(Arc::new(HoldState {
             fence,
-            ..State::default()
+            ..HoldState::default()
         }))
     }
 

@@ -154,25 +154,25 @@ impl Message {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Response {
+pub struct JobResponse {
     pub code: u16,
     pub message: Message,
 }
 
 /// How a job ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
-    Response(Response),
+pub enum JobOutcome {
+    Response(JobResponse),
     Cancelled,
     Expired,
     /// The last attempt ended without a response.
     Interrupted,
 }
 
-impl Outcome {
+impl JobOutcome {
     pub fn status(&self) -> Status {
         match self {
-            Self::Response(Response { code: 200..300, .. }) => Status::Succeeded,
+            Self::Response(JobResponse { code: 200..300, .. }) => Status::Succeeded,
             Self::Cancelled => Status::Cancelled,
             _ => Status::Failed,
         }
@@ -180,7 +180,7 @@ impl Outcome {
 
     pub(crate) fn to_stored(&self) -> (i64, Message) {
         match self {
-            Self::Response(Response { code, message }) => (
+            Self::Response(JobResponse { code, message }) => (
                 i64::from(*code) + message.file().map_or(0, |_| FILE_CODE),
                 message.clone(),
             ),
@@ -192,7 +192,7 @@ impl Outcome {
 
     pub(crate) fn from_stored(code: i64, head: Bytes, body: Bytes) -> Self {
         match (code, u16::try_from(code % FILE_CODE)) {
-            (_, Ok(code)) => Self::Response(Response {
+            (_, Ok(code)) => Self::Response(JobResponse {
                 code,
                 message: Message { head, body },
             }),
@@ -232,7 +232,7 @@ pub enum Removed {
 
 /// The unfinished jobs and lines of a route, at all gateways.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Backlog {
+pub struct RouteBacklog {
     pub route: String,
     pub queued: u64,
     pub running: u64,

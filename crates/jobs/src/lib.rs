@@ -29,8 +29,8 @@ pub use self::error::{Error, Result};
 pub use self::hold::{Claim, Hold};
 pub(crate) use self::job::new_id;
 pub use self::job::{
-    Backlog, EXPIRY, Idempotency, Job, Message, NewJob, OtherRunners, Outcome, Removed, Response, Retry,
-    Status, Submitted, Webhook,
+    EXPIRY, Idempotency, Job, JobOutcome, JobResponse, Message, NewJob, OtherRunners, Removed, Retry,
+    RouteBacklog, Status, Submitted, Webhook,
 };
 pub use self::location::Location;
-pub use self::store::{Options, Store};
+pub use self::store::{Store, StoreOptions};

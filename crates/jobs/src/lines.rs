@@ -3,12 +3,12 @@
 use bytes::Bytes;
 
 use crate::error::Result;
-use crate::job::{Message, NewJob, Outcome};
+use crate::job::{JobOutcome, Message, NewJob};
 use crate::sql::{Db, Tx, params};
 use crate::tables::submit::NewRows;
 use crate::tables::{PAGE_ROWS, end, limit_bytes};
 
-pub(crate) struct Line {
+pub(crate) struct BulkLine {
     pub(crate) number: u64,
     pub(crate) custom_id: String,
     pub(crate) body: Bytes,
@@ -18,13 +18,13 @@ pub(crate) struct FinishedLine {
     pub(crate) id: String,
     pub(crate) number: u64,
     pub(crate) custom_id: String,
-    pub(crate) outcome: Outcome,
+    pub(crate) outcome: JobOutcome,
 }
 
 /// Queues jobs that differ from `like` only in their bodies.
-pub(crate) async fn insert(tx: &mut Tx, batch: &str, like: &NewJob, lines: Vec<Line>) -> Result<()> {
+pub(crate) async fn insert(tx: &mut Tx, batch: &str, like: &NewJob, lines: Vec<BulkLine>) -> Result<()> {
     let mut rows = NewRows::new(tx).await?;
-    for Line {
+    for BulkLine {
         number,
         custom_id,
         body,
@@ -52,7 +52,7 @@ pub(crate) async fn insert(tx: &mut Tx, batch: &str, like: &NewJob, lines: Vec<L
 }
 
 /// Ends a page of unfinished lines, and returns their number.
-pub(crate) async fn end(tx: &mut Tx, batch: &str, outcome: Outcome) -> Result<usize> {
+pub(crate) async fn end(tx: &mut Tx, batch: &str, outcome: JobOutcome) -> Result<usize> {
     // Finished lines do not expire.
     let unfinished = "batch = $1 AND expires > 0 ORDER BY expires LIMIT $2";
     let jobs = end::select(tx, unfinished, params![batch, PAGE_ROWS]).await?;
@@ -82,7 +82,7 @@ pub(crate) async fn finished(db: &Db, batch: &str) -> Result<Vec<FinishedLine>> 
         id: row.text(0),
         number: row.count(1),
         custom_id: row.text(2),
-        outcome: Outcome::from_stored(row.int(3), row.bytes(4), row.bytes(5)),
+        outcome: JobOutcome::from_stored(row.int(3), row.bytes(4), row.bytes(5)),
     });
     Ok(lines.collect())
 }

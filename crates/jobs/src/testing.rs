@@ -2,10 +2,10 @@
 
 use anyhow::Context as _;
 
-use crate::{Location, Options, Store, new_id};
+use crate::{Location, Store, StoreOptions, new_id};
 
 pub(crate) async fn each_store(test: impl AsyncFn(Store) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    each_location(async |location| test(Store::new(location, Options::default())).await).await
+    each_location(async |location| test(Store::new(location, StoreOptions::default())).await).await
 }
 
 /// Returns a directory, if possible in memory, because a disk that other tests keep busy could exceed the time limits.

@@ -7,6 +7,6 @@ mod values;
 
 pub use status::{LinkError, LinkStats};
 pub use values::{
-    AffinityKey, Batch, Demand, Disposition, Item, ItemResponse, Offer, Part, Payload, PayloadFile, Room,
-    Window,
+    AffinityKey, Batch, Demand, Disposition, Item, ItemResponse, Offer, PartialBatch, Payload, PayloadFile,
+    Room, Window,
 };

@@ -21,26 +21,26 @@ pub struct Batch {
     pub stage: StageKey,
     pub items: Vec<Item>,
     /// Only set if the node has made an [`Offer`].
-    pub part: Option<Part>,
+    pub part: Option<PartialBatch>,
     /// Whether the node may return long lists that would wait behind others (ADR 67). Never set for a part.
     pub is_movable: bool,
 }
 
 /// Marks requests that are sent early, so that the node can fill a batch with those of other upstreams (ADR 68).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Part {
-    /// Time for which the requests may still wait, from 0 to [`Part::MAX_WAIT`].
+pub struct PartialBatch {
+    /// Time for which the requests may still wait, from 0 to [`PartialBatch::MAX_WAIT`].
     pub wait: u16,
     /// Whether the node should return the requests if it has no idle worker, because the upstream has other nodes.
     pub is_returnable: bool,
 }
 
-impl Part {
+impl PartialBatch {
     /// The value of `wait` that stands for the stage's `max_wait`.
     pub const MAX_WAIT: u16 = (1 << 14) - 1;
 }
 
-/// The state of a node that accepts [parts](Part) for a stage, best first.
+/// The state of a node that accepts [parts](PartialBatch) for a stage, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Offer {
     /// An idle worker waits for the rest of a batch.

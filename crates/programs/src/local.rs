@@ -122,7 +122,7 @@ impl LocalCluster {
             // Workers inherit all variables, because the user who starts the cluster also wrote the code that it runs.
             config.inherited_env = mosec_provision::inherited_env::InheritedEnv::All;
             config.log_limits = Some(mosec_node_agent::LogLimits::default());
-            let agent = mosec_node_agent::Options {
+            let agent = mosec_node_agent::AgentOptions {
                 // All parts start and stop together, so there is no need to store the topology.
                 host_resources: HostResources::acquire((Ipv4Addr::LOCALHOST, 0).into(), None, None, None)
                     .await?

@@ -14,7 +14,7 @@ use std::time::Duration;
 use allocation_counter::measure;
 use mosec_dispatch::{DispatchMetrics, Links, Registry};
 use mosec_gateway::Gateway;
-use mosec_link::transport::{ListenerConfig, QuicConnector, QuicListener, Settings};
+use mosec_link::transport::{LinkSettings, ListenerConfig, QuicConnector, QuicListener};
 use mosec_node_agent::{Agent, Upstream, serve_link};
 use mosec_shm_ring::{Next, Payload, Response, WorkerChannel};
 use mosec_telemetry::{MetricsRegistry, create_runtime};
@@ -133,8 +133,11 @@ async fn start_cluster(dir: &Path) -> SocketAddr {
     let ca = ClusterCa::create().unwrap();
     let listener = ListenerConfig::new(ca.issue(Role::Agent, "node").unwrap(), Incarnation(1));
     let listener = QuicListener::bind("127.0.0.1:0".parse().unwrap(), listener).unwrap();
-    let connector =
-        QuicConnector::new(ca.issue(Role::Gateway, "gateway").unwrap(), Settings::default()).unwrap();
+    let connector = QuicConnector::new(
+        ca.issue(Role::Gateway, "gateway").unwrap(),
+        LinkSettings::default(),
+    )
+    .unwrap();
 
     let node = NodeId::new("node").unwrap();
     let stage = StageSpec {

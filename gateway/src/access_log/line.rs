@@ -17,7 +17,7 @@ const MAX_METHOD_BYTES: usize = 32;
 const MAX_TEXT_BYTES: usize = 256;
 
 /// The facts about one request. Each is `None` until a step of the request knows it.
-pub(crate) struct Line {
+pub(crate) struct AccessLine {
     pub(super) client: IpAddr,
     pub(super) method: Option<String>,
     pub(super) path: Option<String>,
@@ -56,7 +56,7 @@ pub(crate) struct RouteNames {
     pub(crate) revision: Revision,
 }
 
-impl Line {
+impl AccessLine {
     pub(crate) fn new(client: IpAddr) -> Self {
         Self {
             client: client.to_canonical(),
@@ -113,7 +113,7 @@ impl Line {
     pub(super) fn to_json(&self, timestamp: &str, total: Duration) -> Vec<u8> {
         let route = self.route.as_ref();
         let short = |text| first_bytes(text, MAX_TEXT_BYTES);
-        let fields = Fields {
+        let fields = LineFields {
             message: "request",
             request_id: self.request_id.map(|id| id.to_hex()),
             trace_id: self
@@ -161,11 +161,11 @@ struct Record<'a> {
     timestamp: &'a str,
     level: &'a str,
     target: &'a str,
-    fields: Fields<'a>,
+    fields: LineFields<'a>,
 }
 
 #[derive(Serialize)]
-struct Fields<'a> {
+struct LineFields<'a> {
     message: &'a str,
     request_id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -213,7 +213,7 @@ mod tests {
 
     #[test]
     fn times_are_sums_of_all_stages_in_milliseconds() {
-        let mut line = Line::new(CLIENT);
+        let mut line = AccessLine::new(CLIENT);
         let span = |kind, stage, micros| Span::new(kind, StageIndex(stage), Duration::from_micros(micros));
         line.set_spans(&[
             span(SpanKind::Queue, 0, 1000),
@@ -236,7 +236,7 @@ mod tests {
             name in "[a\"\\\\é😀]{0,900}",
         ) {
             let uri: Uri = format!("http://u:secret@h/{path}?key=secret").parse().unwrap();
-            let mut line = Line::of_request(CLIENT, &method.parse().unwrap(), &uri);
+            let mut line = AccessLine::of_request(CLIENT, &method.parse().unwrap(), &uri);
             line.key = Some(name.clone());
             line.route = Some(RouteNames {
                 path: name.clone(),

@@ -1,6 +1,6 @@
 //! The optional access log, with one JSON line for each request (`docs/guides/logs.md`).
 //!
-//! The steps of a request call [`record`] to add what they know to its [`Entry`]. They find the entry in a task-local
+//! The steps of a request call [`record`] to add what they know to its [`PendingLine`]. They find the entry in a task-local
 //! variable, so their futures and arguments do not grow. When the entry is dropped, its line goes to the [`output`].
 //! Requests also have an entry if traces are on, and the same facts then become their [`span`].
 
@@ -20,8 +20,8 @@ use parking_lot::Mutex;
 use prometheus::IntCounter;
 use tokio::time::Instant;
 
-pub(crate) use self::line::{Line, RouteNames};
-use self::output::Output;
+pub(crate) use self::line::{AccessLine, RouteNames};
+use self::output::LogOutput;
 
 /// Maximum size of the lines that wait for the output: about 8000 lines. As many may be in the write call.
 const BUFFER_BYTES: usize = 4 << 20;
@@ -30,21 +30,21 @@ const BUFFER_BYTES: usize = 4 << 20;
 static EXISTS: AtomicBool = AtomicBool::new(false);
 
 tokio::task_local! {
-    static CURRENT: Arc<Entry>;
+    static CURRENT: Arc<PendingLine>;
 }
 
 /// The access log of a gateway. Clones share it.
 #[derive(Clone)]
-pub(crate) struct AccessLog(Option<Arc<Output>>);
+pub(crate) struct AccessLog(Option<Arc<LogOutput>>);
 
 impl AccessLog {
     /// Starts a log in `file`, or in standard output. `dropped` counts the lines that cannot be written.
     pub(crate) fn start(file: Option<Arc<File>>, dropped: IntCounter) -> io::Result<Self> {
         EXISTS.store(true, Ordering::Relaxed);
         let output = match file {
-            Some(file) => Output::start(file, BUFFER_BYTES, dropped),
+            Some(file) => LogOutput::start(file, BUFFER_BYTES, dropped),
             // The lock of `Stdout` keeps these lines apart from those of an agent in the same process.
-            None => Output::start(io::stdout(), BUFFER_BYTES, dropped),
+            None => LogOutput::start(io::stdout(), BUFFER_BYTES, dropped),
         };
         Ok(Self(Some(Arc::new(output?))))
     }
@@ -56,8 +56,8 @@ impl AccessLog {
     }
 
     /// Creates the entry of a request that has just arrived.
-    pub(crate) fn begin(&self, line: Line) -> Arc<Entry> {
-        Arc::new(Entry {
+    pub(crate) fn begin(&self, line: AccessLine) -> Arc<PendingLine> {
+        Arc::new(PendingLine {
             line: Mutex::new(line),
             started: Instant::now(),
             output: self.0.clone(),
@@ -66,7 +66,7 @@ impl AccessLog {
 
     /// Writes the line for a connection that is rejected before its request is read.
     pub(crate) fn write_rejected_connection(&self, peer: IpAddr, status: u16) {
-        let mut line = Line::new(peer);
+        let mut line = AccessLine::new(peer);
         line.sent_status = Some(status);
         drop(self.begin(line));
     }
@@ -80,13 +80,13 @@ impl AccessLog {
 }
 
 /// The line of a request in progress. Dropping the entry writes it, so each request has exactly one.
-pub(crate) struct Entry {
-    line: Mutex<Line>,
+pub(crate) struct PendingLine {
+    line: Mutex<AccessLine>,
     started: Instant,
-    output: Option<Arc<Output>>,
+    output: Option<Arc<LogOutput>>,
 }
 
-impl Entry {
+impl PendingLine {
     /// Runs a future in which [`record`] changes this entry. This includes the drop of the future.
     pub(crate) fn scope<F: Future>(self: &Arc<Self>, future: F) -> impl Future<Output = F::Output> + use<F> {
         CURRENT.scope(self.clone(), future)
@@ -97,7 +97,7 @@ impl Entry {
         CURRENT.sync_scope(self.clone(), function)
     }
 
-    pub(crate) fn update(&self, change: impl FnOnce(&mut Line)) {
+    pub(crate) fn update(&self, change: impl FnOnce(&mut AccessLine)) {
         change(&mut self.line.lock());
     }
 
@@ -107,7 +107,7 @@ impl Entry {
     }
 }
 
-impl Drop for Entry {
+impl Drop for PendingLine {
     fn drop(&mut self) {
         let (total, line) = (self.elapsed(), self.line.get_mut());
         if line.is_omitted {
@@ -122,7 +122,7 @@ impl Drop for Entry {
 
 /// Changes the line of the current request. Does not call `change` if there is no access log.
 #[inline]
-pub(crate) fn record(change: impl FnOnce(&mut Line)) {
+pub(crate) fn record(change: impl FnOnce(&mut AccessLine)) {
     if EXISTS.load(Ordering::Relaxed) {
         record_in_current(change);
     }
@@ -130,7 +130,7 @@ pub(crate) fn record(change: impl FnOnce(&mut Line)) {
 
 #[cold]
 #[inline(never)]
-fn record_in_current(change: impl FnOnce(&mut Line)) {
+fn record_in_current(change: impl FnOnce(&mut AccessLine)) {
     let _ = CURRENT.try_with(|entry| entry.update(change));
 }
 

@@ -12,20 +12,20 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A buffer of lines and the thread that writes them. Dropping it flushes the buffer and ends the thread.
-pub(super) struct Output {
+pub(super) struct LogOutput {
     buffer: Arc<Buffer>,
     max_bytes: usize,
 }
 
 struct Buffer {
-    state: Mutex<State>,
+    state: Mutex<LogBuffer>,
     has_work: Condvar,
     is_idle: Condvar,
     dropped: IntCounter,
 }
 
 #[derive(Default)]
-struct State {
+struct LogBuffer {
     lines: Vec<u8>,
     is_writing: bool,
     is_closed: bool,
@@ -33,7 +33,7 @@ struct State {
     is_stuck: bool,
 }
 
-impl Output {
+impl LogOutput {
     /// `max_bytes`: maximum size of the waiting lines. `dropped` counts further ones, and those whose write fails.
     pub(super) fn start(
         writer: impl Write + Send + 'static,
@@ -67,7 +67,8 @@ impl Output {
     /// Blocks until all lines are written, for at most [`FLUSH_TIMEOUT`].
     pub(super) fn flush(&self) {
         let mut state = self.buffer.state.lock();
-        let is_busy = |state: &mut State| !state.is_stuck && (state.is_writing || !state.lines.is_empty());
+        let is_busy =
+            |state: &mut LogBuffer| !state.is_stuck && (state.is_writing || !state.lines.is_empty());
         let wait = self
             .buffer
             .is_idle
@@ -77,7 +78,7 @@ impl Output {
     }
 }
 
-impl Drop for Output {
+impl Drop for LogOutput {
     fn drop(&mut self) {
         self.flush();
         self.buffer.state.lock().is_closed = true;
@@ -160,10 +161,10 @@ mod tests {
         }
     }
 
-    fn start(max_bytes: usize) -> (Output, Receiver<Vec<u8>>, IntCounter) {
+    fn start(max_bytes: usize) -> (LogOutput, Receiver<Vec<u8>>, IntCounter) {
         let (sender, writes) = sync_channel(0);
         let dropped = IntCounter::new("dropped", "Lines.").unwrap();
-        let output = Output::start(Handover(sender), max_bytes, dropped.clone()).unwrap();
+        let output = LogOutput::start(Handover(sender), max_bytes, dropped.clone()).unwrap();
         (output, writes, dropped)
     }
 

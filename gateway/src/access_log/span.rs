@@ -5,10 +5,10 @@ use std::ops::Range;
 use mosec_telemetry::traces::{EndedSpan, KeyValue};
 use tokio::time::Instant;
 
-use super::line::Line;
+use super::line::AccessLine;
 
 /// Ends the span of a sampled request. The pages of the gateway get none.
-pub(super) fn end(line: &mut Line, time: Range<Instant>) {
+pub(super) fn end(line: &mut AccessLine, time: Range<Instant>) {
     let is_page = line.route.is_none() && line.error.is_none();
     let Some(span) = line.span.take().filter(|span| span.is_sampled() && !is_page) else {
         return;
@@ -39,7 +39,7 @@ pub(super) fn end(line: &mut Line, time: Range<Instant>) {
     });
 }
 
-fn attributes(line: &Line) -> Vec<KeyValue> {
+fn attributes(line: &AccessLine) -> Vec<KeyValue> {
     let route = line.route.as_ref();
     let texts = [
         ("client.address", Some(line.client.to_string())),

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::messages::{ConfigResponse, Model, ModelMetadata, ServerMetadata};
 use super::translate::{self, BinaryForm, MAX_OUTLINE_BYTES};
-use super::wire::{self, Refusal};
+use super::wire::{self, GrpcError};
 use crate::access_log;
 use crate::http::errors::ErrorFormat;
 use crate::http::request_body::RequestBody;
@@ -35,24 +35,24 @@ const TYPED_COST: usize = 32;
 const DEADLINE_MARGIN: Duration = Duration::from_millis(10);
 const OTHER_METHOD: &str = "the method is not supported: use ModelInfer, ModelMetadata, ModelConfig, ModelReady, ServerMetadata, ServerReady or ServerLive";
 
-pub(super) struct Call<'a> {
+pub(super) struct GrpcCall<'a> {
     pub(super) shared: &'a Arc<Shared>,
     pub(super) request: &'a mut Inbound,
     pub(super) deadline: Option<Instant>,
 }
 
-impl Call<'_> {
-    pub(super) async fn serve(&mut self, method: &str) -> Result<HttpResponse, Refusal> {
+impl GrpcCall<'_> {
+    pub(super) async fn serve(&mut self, method: &str) -> Result<HttpResponse, GrpcError> {
         match method {
             "ModelInfer" => self.infer().await,
             "ModelMetadata" => self.describe::<ModelMetadata>("").await,
             "ModelConfig" => self.describe::<ConfigResponse>("/config").await,
             "ModelReady" | "ServerReady" | "ServerLive" | "ServerMetadata" => self.probe(method).await,
-            _ => Err(Refusal::new(ErrorCode::MethodNotAllowed, OTHER_METHOD)),
+            _ => Err(GrpcError::new(ErrorCode::MethodNotAllowed, OTHER_METHOD)),
         }
     }
 
-    async fn probe(&mut self, method: &str) -> Result<HttpResponse, Refusal> {
+    async fn probe(&mut self, method: &str) -> Result<HttpResponse, GrpcError> {
         let Model { name, version } = self.read_model().await?;
         access_log::record(|line| line.is_omitted = true);
         let table = self.shared.router.routes.load();
@@ -77,7 +77,10 @@ impl Call<'_> {
         wire::respond(&is_healthy, HeaderMap::new())
     }
 
-    async fn describe<M: Message + DeserializeOwned>(&mut self, end: &str) -> Result<HttpResponse, Refusal> {
+    async fn describe<M: Message + DeserializeOwned>(
+        &mut self,
+        end: &str,
+    ) -> Result<HttpResponse, GrpcError> {
         let Model { name, version } = self.read_model().await?;
         let admitted = self.admit(Method::GET, &name, &version, end).await?;
         let (headers, body) = self.run(admitted).await?;
@@ -87,7 +90,7 @@ impl Call<'_> {
         )
     }
 
-    async fn infer(&mut self) -> Result<HttpResponse, Refusal> {
+    async fn infer(&mut self) -> Result<HttpResponse, GrpcError> {
         let (shared, limit) = (self.shared, self.limit_for_client()?);
         shared.admission.reserve(&mut self.request.permits)?;
         // The message and its copy share a permit. With two, a large call would wait for itself.
@@ -112,7 +115,7 @@ impl Call<'_> {
         if let Err(code) = reserved {
             let Admitted { route, id } = admitted;
             let reply = request::reject(shared, &route, id, &self.request.head, code.into());
-            return Err(Refusal(Box::new(reply.response)));
+            return Err(GrpcError(Box::new(reply.response)));
         }
         let write = move || Ok((form.write()?, permit));
         let ((body, json_bytes), mut permit) = compute(size + typed * TYPED_COST, write).await?;
@@ -132,7 +135,7 @@ impl Call<'_> {
     }
 
     /// Returns the limit for a message whose model is not known yet, unless the client may use no model.
-    fn limit_for_client(&self) -> Result<u64, Refusal> {
+    fn limit_for_client(&self) -> Result<u64, GrpcError> {
         let table = self.shared.router.routes.load();
         if table.tensors.max_open_bytes != Some(table.tensors.max_request_bytes)
             && let Err(rejection) = self.shared.keys.identify(&self.request.head.headers)
@@ -141,7 +144,7 @@ impl Call<'_> {
                 return Ok(limit);
             }
             access_log::record(|line| line.error = Some(rejection.name()));
-            return Err(Refusal(Box::new(key_rejection::to_response(
+            return Err(GrpcError(Box::new(key_rejection::to_response(
                 rejection,
                 ErrorFormat::Tensors,
             ))));
@@ -149,7 +152,7 @@ impl Call<'_> {
         Ok(table.tensors.max_request_bytes)
     }
 
-    async fn read_model(&mut self) -> Result<Model, Refusal> {
+    async fn read_model(&mut self) -> Result<Model, GrpcError> {
         let mut permit = MemoryPermit::default();
         let message = wire::read(self.shared, self.request, MAX_OUTLINE_BYTES as u64, &mut permit).await?;
         Model::decode(message).map_err(|error| error.to_string().into())
@@ -162,10 +165,10 @@ impl Call<'_> {
         name: &str,
         version: &str,
         end: &str,
-    ) -> Result<Admitted, Refusal> {
+    ) -> Result<Admitted, GrpcError> {
         let router = &self.shared.router;
         let found = router.routes.load().tensors.find(name, version).map(|_| ());
-        found.map_err(|text| Refusal::new(ErrorCode::UnknownRoute, text))?;
+        found.map_err(|text| GrpcError::new(ErrorCode::UnknownRoute, text))?;
         let head = &mut self.request.head;
         head.uri = [TENSOR_MODELS_PATH, name, end]
             .concat()
@@ -176,18 +179,18 @@ impl Call<'_> {
         head.headers.remove(CONTENT_ENCODING);
         request::admit(self.shared, self.request)
             .await
-            .map_err(|reply| Refusal(Box::new(reply.response)))
+            .map_err(|reply| GrpcError(Box::new(reply.response)))
     }
 
     /// Returns the headers and the body of the worker's result.
-    async fn run(&mut self, mut admitted: Admitted) -> Result<(HeaderMap, Bytes), Refusal> {
+    async fn run(&mut self, mut admitted: Admitted) -> Result<(HeaderMap, Bytes), GrpcError> {
         admitted.route = admitted
             .route
             .with_deadline(self.deadline.map(|end| end + DEADLINE_MARGIN));
         let response = request::run(self.shared, admitted, self.request).await.response;
         self.request.body = RequestBody::default();
         if !response.status().is_success() {
-            return Err(Refusal(Box::new(response)));
+            return Err(GrpcError(Box::new(response)));
         }
         let (head, mut body) = response.into_parts();
         if let Some(bytes) = body.full_bytes() {
@@ -197,7 +200,7 @@ impl Call<'_> {
         while let Some(frame) = body.frame().await {
             let data = frame.or(Err(ErrorCode::Worker))?.into_data().unwrap_or_default();
             if bytes.len() + data.len() > mosec_dispatch::large::MAX_BYTES {
-                return Err(Refusal::new(
+                return Err(GrpcError::new(
                     ErrorCode::Worker,
                     "the result exceeds 1 GiB: use HTTP",
                 ));
@@ -212,8 +215,8 @@ impl Call<'_> {
     }
 }
 
-fn invalid_result() -> Refusal {
-    Refusal::new(
+fn invalid_result() -> GrpcError {
+    GrpcError::new(
         ErrorCode::Worker,
         "the result does not follow the Open Inference Protocol: add TensorMixin to the worker",
     )
@@ -222,8 +225,8 @@ fn invalid_result() -> Refusal {
 /// Runs work that takes as long as a copy of `bytes`.
 async fn compute<T: Send + 'static>(
     bytes: usize,
-    work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
-) -> Result<T, Refusal> {
+    work: impl FnOnce() -> Result<T, GrpcError> + Send + 'static,
+) -> Result<T, GrpcError> {
     if bytes <= MAX_INLINE_BYTES {
         return work();
     }

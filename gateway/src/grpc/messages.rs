@@ -111,13 +111,13 @@ pub(super) struct RequestedOutput {
 #[derive(PartialEq, Message, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(super) struct Parameter {
-    #[prost(oneof = "Value", tags = "1, 2, 3, 4, 5")]
-    pub(super) value: Option<Value>,
+    #[prost(oneof = "ParameterValue", tags = "1, 2, 3, 4, 5")]
+    pub(super) value: Option<ParameterValue>,
 }
 
 #[derive(PartialEq, Oneof, Serialize, Deserialize)]
 #[serde(untagged)]
-pub(super) enum Value {
+pub(super) enum ParameterValue {
     #[prost(int64, tag = "2")]
     Int(i64),
     #[prost(uint64, tag = "5")]
@@ -134,13 +134,13 @@ pub(super) enum Value {
 #[serde(transparent)]
 pub(super) struct ConfigResponse {
     #[prost(message, optional, tag = "1")]
-    config: Option<Config>,
+    config: Option<ModelConfig>,
 }
 
 /// The fields of Triton's `ModelConfig` that workers set.
 #[derive(Message, Deserialize)]
 #[serde(default)]
-struct Config {
+struct ModelConfig {
     #[prost(string, tag = "1")]
     name: String,
     #[prost(string, tag = "2")]

@@ -20,8 +20,8 @@ use hyper::{HeaderMap, Method, Version};
 use mosec_types::ErrorCode;
 use tokio::time::{Instant, sleep_until};
 
-use self::calls::Call;
-use self::wire::Refusal;
+use self::calls::GrpcCall;
+use self::wire::GrpcError;
 pub(crate) use self::wire::to_status;
 use crate::http::errors;
 use crate::http::response::{self, HttpResponse};
@@ -54,7 +54,7 @@ pub(crate) fn handle<'a>(shared: &'a Arc<Shared>, request: &'a mut Inbound) -> B
     Box::pin(async move {
         serve(shared, request)
             .await
-            .unwrap_or_else(|Refusal(mut response)| {
+            .unwrap_or_else(|GrpcError(mut response)| {
                 if !response.headers().contains_key(response::X_REQUEST_ID) {
                     response::add_request_id(&mut response, shared.new_request_id());
                 }
@@ -63,7 +63,7 @@ pub(crate) fn handle<'a>(shared: &'a Arc<Shared>, request: &'a mut Inbound) -> B
     })
 }
 
-async fn serve(shared: &Arc<Shared>, request: &mut Inbound) -> Result<HttpResponse, Refusal> {
+async fn serve(shared: &Arc<Shared>, request: &mut Inbound) -> Result<HttpResponse, GrpcError> {
     let uri = request.head.uri.clone();
     let Some(method) = uri
         .path()
@@ -73,7 +73,7 @@ async fn serve(shared: &Arc<Shared>, request: &mut Inbound) -> Result<HttpRespon
         return Box::pin(pass_on(shared, request)).await;
     };
     let deadline = wire::timeout(&request.head.headers).map(|time| Instant::now() + time);
-    let mut call = Call {
+    let mut call = GrpcCall {
         shared,
         request,
         deadline,
@@ -87,7 +87,7 @@ async fn serve(shared: &Arc<Shared>, request: &mut Inbound) -> Result<HttpRespon
     tokio::select! {
         // The request must count as cancelled. Otherwise, an impatient client could make a rollout fail.
         biased;
-        () = expiry => Err(Refusal::new(ErrorCode::DeadlineExceeded, "Deadline Exceeded")),
+        () = expiry => Err(GrpcError::new(ErrorCode::DeadlineExceeded, "Deadline Exceeded")),
         result = call.serve(method) => result,
     }
 }
@@ -101,10 +101,10 @@ fn is_served(shared: &Shared, path: &str) -> bool {
 }
 
 /// Handles a call like any other request, because a route may implement it. Explains a response that is not gRPC.
-async fn pass_on(shared: &Arc<Shared>, request: &mut Inbound) -> Result<HttpResponse, Refusal> {
+async fn pass_on(shared: &Arc<Shared>, request: &mut Inbound) -> Result<HttpResponse, GrpcError> {
     let needs_status = request.head.headers.contains_key(TE);
     if needs_status && !shared.router.has_topology.load(Ordering::Relaxed) {
-        return Err(Refusal(Box::new(errors::no_routes_yet(&request.head))));
+        return Err(GrpcError(Box::new(errors::no_routes_yet(&request.head))));
     }
     let response = request::handle(shared, request).await.response;
     // Clients derive a status of their own from these, and may repeat the call.
@@ -116,5 +116,5 @@ async fn pass_on(shared: &Arc<Shared>, request: &mut Inbound) -> Result<HttpResp
     {
         return Ok(response);
     }
-    Err(Refusal::new(ErrorCode::MethodNotAllowed, OTHER_SERVICE))
+    Err(GrpcError::new(ErrorCode::MethodNotAllowed, OTHER_SERVICE))
 }

@@ -12,7 +12,7 @@ use prost::{Message as _, encoding};
 use serde_json::json;
 use tonic::{Code, Status};
 
-use super::messages::{InferRequest, Parameter, Tensor, Value};
+use super::messages::{InferRequest, Parameter, ParameterValue, Tensor};
 use super::translate::{BinaryForm, MAX_OUTLINE_BYTES, decode, to_response};
 use super::wire;
 use crate::http::errors::{ErrorFormat, X_SHOULD_RETRY};
@@ -188,11 +188,11 @@ fn parameters_keep_their_values() {
             .ok()
             .map(|(head, _)| head["parameters"]["p"].clone())
     };
-    assert_eq!(convert(Value::Unsigned(u64::MAX)), Some(json!(u64::MAX)));
-    assert_eq!(convert(Value::Int(i64::MIN)), Some(json!(i64::MIN)));
-    assert_eq!(convert(Value::Bool(false)), Some(json!(false)));
-    assert_eq!(convert(Value::Text("\"é".into())), Some(json!("\"é")));
-    assert_eq!(convert(Value::Float(f64::NAN)), None);
+    assert_eq!(convert(ParameterValue::Unsigned(u64::MAX)), Some(json!(u64::MAX)));
+    assert_eq!(convert(ParameterValue::Int(i64::MIN)), Some(json!(i64::MIN)));
+    assert_eq!(convert(ParameterValue::Bool(false)), Some(json!(false)));
+    assert_eq!(convert(ParameterValue::Text("\"é".into())), Some(json!("\"é")));
+    assert_eq!(convert(ParameterValue::Float(f64::NAN)), None);
 }
 
 #[test]

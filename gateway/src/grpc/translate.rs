@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::contents::{convert, take_field};
-use super::messages::{InferRequest, InferResponse, Parameter, Tensor, Value};
+use super::messages::{InferRequest, InferResponse, Parameter, ParameterValue, Tensor};
 
 /// Maximum size of a message without the values of its tensors. Decoded, this part can be 60 times as large.
 pub(super) const MAX_OUTLINE_BYTES: usize = 64 * 1024;
@@ -49,14 +49,18 @@ impl BinaryForm {
         for (input, raw) in request.inputs.iter_mut().zip(&raw) {
             let mut bytes = raw.len();
             convert(input, |value| bytes += value.len())?;
-            set(&mut input.parameters, SIZE, Value::Unsigned(bytes as u64));
+            set(
+                &mut input.parameters,
+                SIZE,
+                ParameterValue::Unsigned(bytes as u64),
+            );
             size += bytes;
         }
         for output in &mut request.outputs {
-            set(&mut output.parameters, "binary_data", Value::Bool(true));
+            set(&mut output.parameters, "binary_data", ParameterValue::Bool(true));
         }
         for (name, parameter) in &request.parameters {
-            if let Some(Value::Float(number)) = parameter.value
+            if let Some(ParameterValue::Float(number)) = parameter.value
                 && !number.is_finite()
             {
                 return Err(format!(
@@ -64,7 +68,11 @@ impl BinaryForm {
                 ));
             }
         }
-        set(&mut request.parameters, "binary_data_output", Value::Bool(true));
+        set(
+            &mut request.parameters,
+            "binary_data_output",
+            ParameterValue::Bool(true),
+        );
         let mut json = serde_json::to_vec(&request).map_err(|error| error.to_string())?;
         // A worker would have to copy an array that is not aligned.
         json.resize(json.len().next_multiple_of(8), b' ');
@@ -108,7 +116,7 @@ fn raw_of_inputs(request: &InferRequest) -> Result<Vec<Bytes>, String> {
         .collect())
 }
 
-fn set(parameters: &mut BTreeMap<String, Parameter>, name: &str, value: Value) {
+fn set(parameters: &mut BTreeMap<String, Parameter>, name: &str, value: ParameterValue) {
     parameters.insert(name.into(), Parameter { value: Some(value) });
 }
 
@@ -117,7 +125,7 @@ pub(super) fn to_response(mut body: Bytes, json_bytes: usize, id: String) -> Opt
     let mut take = |bytes: usize| (bytes <= body.len()).then(|| body.split_to(bytes));
     let mut response: InferResponse = serde_json::from_slice(&take(json_bytes)?).ok()?;
     for output in &mut response.outputs {
-        let Value::Int(size) = output.parameters.remove(SIZE)?.value? else {
+        let ParameterValue::Int(size) = output.parameters.remove(SIZE)?.value? else {
             return None;
         };
         response.raw_output_contents.push(take(size.try_into().ok()?)?);

@@ -37,22 +37,22 @@ const MIN_TAIL_BYTES: usize = 64 * 1024;
 const MAX_TEXT_BYTES: usize = 2048;
 
 /// The error of a call, as a client of HTTP would get it.
-pub(super) struct Refusal(pub(super) Box<HttpResponse>);
+pub(super) struct GrpcError(pub(super) Box<HttpResponse>);
 
-impl Refusal {
+impl GrpcError {
     pub(super) fn new(code: ErrorCode, text: impl Into<Bytes>) -> Self {
         access_log::record(|line| line.error = Some(code.name()));
         Self(Box::new(errors::text_response(code, Some(text.into()))))
     }
 }
 
-impl From<ErrorCode> for Refusal {
+impl From<ErrorCode> for GrpcError {
     fn from(code: ErrorCode) -> Self {
         Self::new(code, code.text())
     }
 }
 
-impl From<String> for Refusal {
+impl From<String> for GrpcError {
     fn from(text: String) -> Self {
         Self::new(ErrorCode::BadRequest, text)
     }
@@ -81,10 +81,10 @@ pub(super) async fn read(
     request: &mut Inbound,
     max_bytes: u64,
     permit: &mut MemoryPermit,
-) -> Result<Bytes, Refusal> {
+) -> Result<Bytes, GrpcError> {
     let explain = |code: ErrorCode| match code {
         ErrorCode::BodyTooLarge => {
-            Refusal::new(code, format!("{}: {}", code.text(), hint::of_size(max_bytes)))
+            GrpcError::new(code, format!("{}: {}", code.text(), hint::of_size(max_bytes)))
         }
         _ => code.into(),
     };
@@ -114,7 +114,7 @@ pub(super) async fn read(
         (Some(compressor), Some(b"gzip")) => (compressor, ContentCoding::Gzip),
         (Some(compressor), Some(b"deflate")) => (compressor, ContentCoding::Deflate),
         _ => {
-            return Err(Refusal::new(
+            return Err(GrpcError::new(
                 ErrorCode::UnsupportedCoding,
                 hint::COMPRESSED_TENSORS,
             ));
@@ -125,7 +125,7 @@ pub(super) async fn read(
 }
 
 /// Creates the response of a call that has succeeded. The headers become its metadata.
-pub(super) fn respond(message: &impl Message, headers: HeaderMap) -> Result<HttpResponse, Refusal> {
+pub(super) fn respond(message: &impl Message, headers: HeaderMap) -> Result<HttpResponse, GrpcError> {
     respond_with_tail(message, &[], Bytes::new(), headers)
 }
 
@@ -133,7 +133,7 @@ pub(super) fn respond(message: &impl Message, headers: HeaderMap) -> Result<Http
 pub(super) fn respond_with_tensors(
     mut message: InferResponse,
     headers: HeaderMap,
-) -> Result<HttpResponse, Refusal> {
+) -> Result<HttpResponse, GrpcError> {
     let length = message.encoded_len() + PREFIX_BYTES;
     let is_tail =
         |last: &mut Bytes| last.len() >= MIN_TAIL_BYTES && length - last.len() <= MAX_UNWATCHED_BYTES;
@@ -151,7 +151,7 @@ fn respond_with_tail(
     field: &[u8],
     tail: Bytes,
     mut headers: HeaderMap,
-) -> Result<HttpResponse, Refusal> {
+) -> Result<HttpResponse, GrpcError> {
     let length = message.encoded_len() + field.len();
     let mut body = Vec::with_capacity(PREFIX_BYTES + length);
     body.put_u8(0);

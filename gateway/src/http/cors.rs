@@ -24,7 +24,7 @@ const EXPOSED: HeaderValue = HeaderValue::from_static(
 
 /// The access that the origin of a request has.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Access {
+pub(crate) enum CorsAccess {
     /// The origin is not allowed, or the request has none.
     Denied,
     /// Only `*` matches. Cookies are not allowed, because any page could then act as the user.
@@ -32,7 +32,7 @@ pub(crate) enum Access {
     WithCookies(HeaderValue),
 }
 
-impl Access {
+impl CorsAccess {
     /// Returns `None` if no origins are configured.
     pub(crate) fn of(allowed: &[AllowedOrigin], headers: &HeaderMap) -> Option<Self> {
         if allowed.is_empty() {
@@ -139,9 +139,9 @@ mod tests {
         let access = |allowed: &str, origin: &'static str| {
             let allowed: Vec<_> = allowed.split(',').map(|text| text.parse().unwrap()).collect();
             let headers = HeaderMap::from_iter([(ORIGIN, HeaderValue::from_static(origin))]);
-            Access::of(&allowed, &headers).unwrap()
+            CorsAccess::of(&allowed, &headers).unwrap()
         };
-        let named = Access::WithCookies(HeaderValue::from_static("https://a"));
+        let named = CorsAccess::WithCookies(HeaderValue::from_static("https://a"));
         assert_eq!(access("*,https://a", "https://a"), named);
         for other in [
             "http://a",
@@ -151,8 +151,12 @@ mod tests {
             "null",
             "*",
         ] {
-            assert_eq!(access("https://a", other), Access::Denied, "{other}");
-            assert_eq!(access("*,https://a", other), Access::WithoutCookies, "{other}");
+            assert_eq!(access("https://a", other), CorsAccess::Denied, "{other}");
+            assert_eq!(
+                access("*,https://a", other),
+                CorsAccess::WithoutCookies,
+                "{other}"
+            );
         }
     }
 }

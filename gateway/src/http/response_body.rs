@@ -11,17 +11,17 @@ use hyper::body::{Body, Frame, SizeHint};
 use super::stall::ReadProgress;
 
 pub(crate) type BodyError = Box<dyn Error + Send + Sync>;
-type Stream = Pin<Box<dyn Body<Data = Bytes, Error = BodyError> + Send>>;
+type BoxedBody = Pin<Box<dyn Body<Data = Bytes, Error = BodyError> + Send>>;
 
 /// Body of a response. The boxes keep it small, because each response is moved many times.
 pub(crate) enum ResponseBody {
     Full(FullBody),
-    Events(Stream),
-    Tunnel(Stream),
+    Events(BoxedBody),
+    Tunnel(BoxedBody),
     /// A complete result that is not in memory, or that has trailers.
-    File(Stream),
+    File(BoxedBody),
     /// One of the others, which the access log measures. Only hyper sees it.
-    Logged(Stream),
+    Logged(BoxedBody),
 }
 
 /// A body whose bytes are all available.

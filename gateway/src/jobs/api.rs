@@ -4,10 +4,10 @@ use hyper::header::{CACHE_CONTROL, HeaderValue, RETRY_AFTER};
 use hyper::http::request::Parts;
 use hyper::{Method, StatusCode};
 use mosec_dispatch::Payload;
-use mosec_jobs::{Error, Job, Outcome, Removed, Status, Store};
+use mosec_jobs::{Error, Job, JobOutcome, Removed, Status, Store};
 use serde::Serialize;
 
-use super::caller::Caller;
+use super::caller::JobClient;
 use super::{failure, message, payload};
 use crate::http::errors::{self, ErrorFormat};
 use crate::http::file_body;
@@ -26,7 +26,7 @@ const DOWNLOAD_BYTES: usize = 2 << 20;
 pub(super) async fn handle(shared: &Shared, store: &Store, head: &Parts) -> HttpResponse {
     let (format, owner) = (
         ErrorFormat::of_client(&head.headers),
-        Caller::of(shared, &head.headers).owner(),
+        JobClient::of(shared, &head.headers).owner(),
     );
     let rest = head.uri.path().strip_prefix(PREFIX).unwrap_or_default();
     let (id, page) = rest.split_once('/').unwrap_or((rest, ""));
@@ -61,16 +61,16 @@ fn unknown_path(format: ErrorFormat) -> HttpResponse {
 }
 
 /// `None` if the caller has no such job.
-type Found = Result<Option<HttpResponse>, Error>;
+type FoundJob = Result<Option<HttpResponse>, Error>;
 
-async fn status(store: &Store, id: &str, owner: &str) -> Found {
+async fn status(store: &Store, id: &str, owner: &str) -> FoundJob {
     Ok(store
         .job(id, owner)
         .await?
         .map(|job| describe(StatusCode::OK, &job)))
 }
 
-async fn remove(store: &Store, id: &str, owner: &str) -> Found {
+async fn remove(store: &Store, id: &str, owner: &str) -> FoundJob {
     match store.remove(id, owner).await? {
         Some(Removed::Cancelled) => status(store, id, owner).await,
         Some(Removed::Deleted) => Ok(Some(response::empty(StatusCode::NO_CONTENT))),
@@ -78,7 +78,7 @@ async fn remove(store: &Store, id: &str, owner: &str) -> Found {
     }
 }
 
-async fn result(shared: &Shared, store: &Store, id: &str, owner: &str, format: ErrorFormat) -> Found {
+async fn result(shared: &Shared, store: &Store, id: &str, owner: &str, format: ErrorFormat) -> FoundJob {
     let Some((mut status, bytes)) = store.status_and_size(id, owner).await? else {
         return Ok(None);
     };
@@ -92,7 +92,7 @@ async fn result(shared: &Shared, store: &Store, id: &str, owner: &str, format: E
         }
         outcome = store.outcome(id, owner, bytes).await?;
         match &mut outcome {
-            Some(Outcome::Response(stored)) => {
+            Some(JobOutcome::Response(stored)) => {
                 stored.message.body = permit.attach_to(std::mem::take(&mut stored.message.body));
             }
             Some(_) => {}
@@ -102,7 +102,7 @@ async fn result(shared: &Shared, store: &Store, id: &str, owner: &str, format: E
         }
     }
     let body = match &outcome {
-        Some(Outcome::Response(stored)) => Some(payload::open(store, &stored.message).1),
+        Some(JobOutcome::Response(stored)) => Some(payload::open(store, &stored.message).1),
         _ => None,
     };
     let mut response = replay(status, outcome, format);
@@ -119,16 +119,16 @@ async fn result(shared: &Shared, store: &Store, id: &str, owner: &str, format: E
     Ok(Some(response))
 }
 
-fn replay(status: Status, outcome: Option<Outcome>, format: ErrorFormat) -> HttpResponse {
+fn replay(status: Status, outcome: Option<JobOutcome>, format: ErrorFormat) -> HttpResponse {
     let (status, code, text) = match outcome {
-        Some(Outcome::Response(stored)) => return message::decode_response(stored),
-        Some(Outcome::Cancelled) => (StatusCode::GONE, "job_cancelled", "the job was cancelled"),
-        Some(Outcome::Expired) => (
+        Some(JobOutcome::Response(stored)) => return message::decode_response(stored),
+        Some(JobOutcome::Cancelled) => (StatusCode::GONE, "job_cancelled", "the job was cancelled"),
+        Some(JobOutcome::Expired) => (
             StatusCode::REQUEST_TIMEOUT,
             "job_expired",
             "the job expired before it was finished: add replicas, and submit it again",
         ),
-        Some(Outcome::Interrupted) => (
+        Some(JobOutcome::Interrupted) => (
             StatusCode::INTERNAL_SERVER_ERROR,
             "job_interrupted",
             "the job was interrupted, and has no attempt left: submit it again if it may run twice",

@@ -9,9 +9,9 @@ use crate::routing::route::Route;
 use crate::shared::Shared;
 
 /// The valid key of a request, or the reason why it has none.
-pub(super) struct Caller(Result<Arc<KnownKey>, Rejection>);
+pub(super) struct JobClient(Result<Arc<KnownKey>, Rejection>);
 
-impl Caller {
+impl JobClient {
     pub(super) fn of(shared: &Shared, headers: &HeaderMap) -> Self {
         Self(shared.keys.identify(headers))
     }

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use hyper::header::{CONTENT_LENGTH, DATE, HeaderName, HeaderValue};
 use hyper::{HeaderMap, StatusCode, Uri};
-use mosec_jobs::{Message, Response};
+use mosec_jobs::{JobResponse, Message};
 
 use crate::http::response::HttpResponse;
 
@@ -23,8 +23,8 @@ pub(super) fn decode_target(head: &[u8]) -> Option<(IpAddr, Uri)> {
 }
 
 /// Converts a response that is not a stream. If its body is already in the store, its extensions have the message.
-pub(super) fn encode_response(mut response: HttpResponse) -> Response {
-    Response {
+pub(super) fn encode_response(mut response: HttpResponse) -> JobResponse {
+    JobResponse {
         code: response.status().as_u16(),
         message: response.extensions_mut().remove().unwrap_or_else(|| Message {
             head: encode_response_head(response.headers_mut()),
@@ -39,7 +39,7 @@ pub(super) fn encode_response_head(headers: &mut HeaderMap) -> Bytes {
     encode(String::new(), headers)
 }
 
-pub(super) fn decode_response(stored: Response) -> HttpResponse {
+pub(super) fn decode_response(stored: JobResponse) -> HttpResponse {
     let mut response = HttpResponse::new(stored.message.body.into());
     *response.status_mut() = StatusCode::from_u16(stored.code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     *response.headers_mut() = decode_headers(&stored.message.head);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
 use mosec_api::{ControlClient, proto};
-use mosec_jobs::operate::{Access, Answer, Operation};
+use mosec_jobs::operate::{Answer, Operation, UserLimits};
 
 use crate::job_store::JobStore;
 use crate::shared::Shared;
@@ -53,7 +53,7 @@ async fn run(store: &JobStore, task: &proto::JobTask) -> anyhow::Result<proto::J
     })
 }
 
-fn parse(task: &proto::JobTask) -> anyhow::Result<(Operation, Access)> {
+fn parse(task: &proto::JobTask) -> anyhow::Result<(Operation, UserLimits)> {
     let operation: Operation = serde_json::from_str(&task.operation)
         .context("the gateway does not know this operation: upgrade it")?;
     ensure!(
@@ -61,7 +61,7 @@ fn parse(task: &proto::JobTask) -> anyhow::Result<(Operation, Access)> {
         "ReadJobs cannot change jobs: call ChangeJobs"
     );
     let scope = (!task.scope.is_empty()).then(|| task.scope.parse());
-    let access = Access {
+    let access = UserLimits {
         scope: scope
             .transpose()
             .map_err(|error: String| anyhow::anyhow!(error))?,

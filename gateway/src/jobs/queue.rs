@@ -8,14 +8,14 @@ use crate::routing::route::Route;
 use crate::routing::table::RouteTable;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) struct Queue {
+pub(super) struct JobQueue {
     pub(super) pipeline: PipelineName,
     pub(super) path: String,
     /// The first of the route's `models`. Empty if it has none.
     pub(super) model: String,
 }
 
-impl Queue {
+impl JobQueue {
     pub(super) fn of(route: &Route) -> Self {
         let spec = route.pipeline.route(route.index);
         Self {

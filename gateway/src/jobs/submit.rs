@@ -10,7 +10,7 @@ use mosec_dispatch::large::THRESHOLD_BYTES;
 use mosec_jobs::{Idempotency, Job, Message, NewJob};
 use mosec_types::ErrorCode;
 
-use super::caller::Caller;
+use super::caller::JobClient;
 use super::prefer::{PREFER, RESPOND_ASYNC};
 use super::{api, failure, large, message, template, webhooks};
 use crate::access_log;
@@ -33,7 +33,7 @@ const MAX_FORM_PARTS: usize = 10_000;
 /// Stores the request if its route has jobs. Other routes ignore the preference.
 pub(super) async fn handle(shared: &Arc<Shared>, request: &mut Inbound) -> HttpResponse {
     // Admission may remove these headers.
-    let owner = Caller::of(shared, &request.head.headers).owner();
+    let owner = JobClient::of(shared, &request.head.headers).owner();
     let accepted = ContentCoding::preferred(&request.head.headers);
     let reply = match request::admit(shared, request).await {
         Ok(admitted) if admitted.route.jobs.is_none() => request::run(shared, admitted, request).await,
@@ -85,7 +85,7 @@ async fn store(
     request: &Inbound,
     body: &Payload,
 ) -> HttpResponse {
-    let Inbound { head, origin, .. } = request;
+    let Inbound { head, sender, .. } = request;
     let format = ErrorFormat::of(route, &head.headers);
     let Some(store) = &shared.job_store else {
         return failure::no_store(format);
@@ -99,7 +99,7 @@ async fn store(
         Err(code) => return failure::of_code(code, format),
     };
     let request = Message {
-        head: message::encode_request(origin.peer, target(head), &stored_headers(shared, route, head)),
+        head: message::encode_request(sender.peer, target(head), &stored_headers(shared, route, head)),
         body: body.in_memory().unwrap_or_default(),
     };
     let mut job = NewJob {

@@ -4,13 +4,13 @@ use std::net::Ipv4Addr;
 
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{HeaderMap, Uri};
-use mosec_jobs::bulk::{Routes, Target};
+use mosec_jobs::bulk::{BulkTarget, Routes};
 use mosec_jobs::{EXPIRY, NewJob};
 use mosec_types::spec::{DEFAULT_JOB_KEEP, contains_path};
 
-use super::caller::Caller;
+use super::caller::JobClient;
 use super::message;
-use super::queue::Queue;
+use super::queue::JobQueue;
 use crate::keys::KEY_HEADERS;
 use crate::request::model_in_query;
 use crate::routing::route::Route;
@@ -22,7 +22,7 @@ const MAX_ATTEMPTS: u32 = 3;
 /// Returns a job without a request.
 pub(super) fn for_route(route: &Route, owner: String) -> NewJob {
     NewJob {
-        route: Queue::of(route).name(),
+        route: JobQueue::of(route).name(),
         owner,
         max_attempts: if route.has_at_most_once_stage() {
             1
@@ -62,7 +62,7 @@ pub(super) fn slots_at(shared: &Shared, endpoint: &str) -> Option<usize> {
 /// `headers`: those of the request that creates the batch.
 pub(super) fn for_batch(
     shared: &Shared,
-    caller: &Caller,
+    caller: &JobClient,
     endpoint: &str,
     headers: &HeaderMap,
 ) -> Option<Routes> {
@@ -73,7 +73,7 @@ pub(super) fn for_batch(
         let headers = line_headers(shared, &routes, headers);
         let head = message::encode_request(Ipv4Addr::UNSPECIFIED.into(), &uri.to_string(), &headers);
         let job = for_route(route, String::new());
-        Some(Target {
+        Some(BulkTarget {
             route: job.route,
             head: head.into(),
             max_attempts: job.max_attempts,

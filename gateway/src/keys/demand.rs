@@ -20,7 +20,7 @@ pub(super) struct Requests {
 
 /// The recent needs of a key, as shares of its limits.
 #[derive(Debug, Default)]
-pub(super) struct Demand {
+pub(super) struct KeyDemand {
     pub(super) requests: Requests,
     /// The need at the last sample.
     pub(super) need: Limits<u32>,
@@ -32,7 +32,7 @@ pub(super) struct Demand {
     sampled: Duration,
 }
 
-impl Demand {
+impl KeyDemand {
     /// Updates the needs. `current`: the shares for the requests that are open, waiting, or not yet regained.
     pub(super) fn sample(&mut self, current: Limits<u32>, rate: Option<Rate>, now: Duration) {
         let interval = now.saturating_sub(self.sampled).max(Duration::from_nanos(1));

@@ -9,7 +9,7 @@ use mosec_types::key_use::{KeyShares, KeyUses};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::limit::{Admission, Exceeded};
+use super::limit::{ExceededKeyLimit, KeyAdmission};
 use super::{KeyState, Keys, KnownKey};
 
 /// Delay of a report ahead of its interval, for each gateway of the cluster. The leader thus gets at most 200 per second.
@@ -17,29 +17,29 @@ const REPORT_DELAY: Duration = Duration::from_millis(5);
 
 /// Connects waiting requests with the task that sends the reports.
 #[derive(Default)]
-pub(super) struct Exchange {
+pub(super) struct ReportExchange {
     report_due: Notify,
     /// Changes with each response of the leader.
     responses: watch::Sender<()>,
 }
 
-impl Exchange {
+impl ReportExchange {
     fn request_report(&self) {
         self.report_due.notify_one();
     }
 }
 
 /// Counts a request as waiting until it is dropped.
-struct Waiting<'a>(&'a KeyState);
+struct WaitingGuard<'a>(&'a KeyState);
 
-impl<'a> Waiting<'a> {
+impl<'a> WaitingGuard<'a> {
     fn new(state: &'a KeyState) -> Self {
         state.usage.lock().waiting += 1;
         Self(state)
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitingGuard<'_> {
     fn drop(&mut self) {
         self.0.usage.lock().waiting -= 1;
     }
@@ -47,7 +47,7 @@ impl Drop for Waiting<'_> {
 
 impl Keys {
     /// Makes one attempt to start a request. `arrived`: when it has begun to wait.
-    pub(super) fn admit(&self, known: &KnownKey, arrived: Option<Duration>) -> Admission {
+    pub(super) fn admit(&self, known: &KnownKey, arrived: Option<Duration>) -> KeyAdmission {
         // The clock is read after locking, so that the times of a key never decrease.
         let mut usage = known.state.usage.lock();
         let now = self.started.elapsed();
@@ -59,15 +59,17 @@ impl Keys {
     }
 
     /// Starts a request as soon as the share of this gateway allows it, or rejects it if no larger share comes.
-    pub(super) async fn wait_for_share(&self, known: &KnownKey) -> Result<(), Exceeded> {
+    pub(super) async fn wait_for_share(&self, known: &KnownKey) -> Result<(), ExceededKeyLimit> {
         let arrived = self.started.elapsed();
-        let _waiting = Waiting::new(&known.state);
+        let _waiting = WaitingGuard::new(&known.state);
         let mut responses = self.exchange.responses.subscribe();
         loop {
             match self.admit(known, Some(arrived)) {
-                Admission::Decided(started) => return started,
+                KeyAdmission::Decided(started) => return started,
                 // The next attempt follows in both cases.
-                Admission::Waits { until } => _ = timeout_at(self.started + until, responses.changed()).await,
+                KeyAdmission::Waits { until } => {
+                    _ = timeout_at(self.started + until, responses.changed()).await
+                }
             }
         }
     }

@@ -23,8 +23,8 @@ use parking_lot::Mutex;
 use prometheus::{IntCounter, IntGauge};
 use tokio::time::Instant;
 
-use self::exchange::Exchange;
-use self::limit::{Admission, Exceeded, Usage};
+use self::exchange::ReportExchange;
+use self::limit::{ExceededKeyLimit, KeyAdmission, LocalKeyUse};
 pub use self::list::{KeyListError, parse_key_list};
 use self::share::Share;
 use crate::access_log;
@@ -43,9 +43,9 @@ pub(crate) static KEY_HEADERS: [HeaderName; 3] = [
 /// The keys that this gateway accepts, and their use.
 pub(crate) struct Keys {
     table: ArcSwap<Table>,
-    /// Start of the times in [`Usage`].
+    /// Start of the times in [`LocalKeyUse`].
     started: Instant,
-    exchange: Exchange,
+    exchange: ReportExchange,
     requests: Counters,
     in_flight: Gauges,
     gateways: IntGauge,
@@ -143,7 +143,7 @@ impl KnownKey {
 
 /// State of a key that is kept when other keys or the number of gateways change.
 struct KeyState {
-    usage: Mutex<Usage>,
+    usage: Mutex<LocalKeyUse>,
     accepted: IntCounter,
     expired: IntCounter,
     outside_scope: IntCounter,
@@ -186,7 +186,7 @@ impl Keys {
         Ok(Self {
             table: ArcSwap::default(),
             started: Instant::now(),
-            exchange: Exchange::default(),
+            exchange: ReportExchange::default(),
             requests: registry.counters(
                 "mosec_gateway_key_requests_total",
                 "Requests by the name of their API key. `result` is accepted, expired, key_scope, key_rate_limit or key_parallel_limit.",
@@ -301,8 +301,8 @@ impl Keys {
     pub(crate) async fn start(&self, known: &KnownKey) -> Result<KeyPermit, Rejection> {
         let KnownKey { key, state, .. } = known;
         let started = match self.admit(known, None) {
-            Admission::Decided(started) => started,
-            Admission::Waits { .. } => Box::pin(self.wait_for_share(known)).await,
+            KeyAdmission::Decided(started) => started,
+            KeyAdmission::Waits { .. } => Box::pin(self.wait_for_share(known)).await,
         };
         match started {
             Ok(()) => {
@@ -310,14 +310,14 @@ impl Keys {
                 state.in_flight.inc();
                 Ok(KeyPermit(state.clone()))
             }
-            Err(Exceeded::Rate { retry_after }) => {
+            Err(ExceededKeyLimit::Rate { retry_after }) => {
                 state.over_rate.inc();
                 Err(Rejection::Rate {
                     retry_after,
                     limit: key.rate,
                 })
             }
-            Err(Exceeded::Parallel) => {
+            Err(ExceededKeyLimit::Parallel) => {
                 state.over_parallel.inc();
                 Err(Rejection::Parallel { limit: key.parallel })
             }

@@ -15,7 +15,7 @@ use prometheus::{IntCounter, IntGauge};
 use tokio::time::Instant;
 
 use super::body_memory::{BodyMemory, MemoryPermit};
-use super::quota::{Exceeded, Limits, Permit, Quota};
+use super::quota::{ExceededQuota, Permit, Quota, QuotaLimits};
 use crate::config::Config;
 use crate::metrics::Metrics;
 
@@ -78,7 +78,7 @@ impl UploadPermit {
 impl Clients {
     pub(crate) fn new(config: &Config, metrics: &Metrics) -> Self {
         let (options, max_connections) = (&config.http, max_connections(config));
-        let quota = |total, per_client| Quota::new(Limits { total, per_client });
+        let quota = |total, per_client| Quota::new(QuotaLimits { total, per_client });
         let per_client = options.max_client_connections;
         let total_uploads = max_connections.saturating_mul(2).max(MIN_TOTAL_UPLOADS);
         let bulk_memory = || BodyMemory::new(config.max_body_bytes / 4 * 3, config.body_memory_wait);
@@ -98,7 +98,7 @@ impl Clients {
     }
 
     /// Counts a new connection.
-    pub(crate) fn admit_connection(&self, peer: IpAddr) -> Result<Permit, Exceeded> {
+    pub(crate) fn admit_connection(&self, peer: IpAddr) -> Result<Permit, ExceededQuota> {
         let client = (!is_trusted(&self.trusted_proxies, peer)).then(|| host_network(peer));
         self.acquire_connection(&self.connections, client)
     }
@@ -108,7 +108,7 @@ impl Clients {
         &self,
         peer: IpAddr,
         headers: &HeaderMap,
-    ) -> Result<Option<Permit>, Exceeded> {
+    ) -> Result<Option<Permit>, ExceededQuota> {
         match &self.proxied_requests {
             Some(quota) if is_trusted(&self.trusted_proxies, peer) => {
                 let client = find_client(&self.trusted_proxies, peer, headers);
@@ -123,7 +123,7 @@ impl Clients {
         let client = find_client(&self.trusted_proxies, peer, headers).map(host_network);
         let permit = self.uploads.acquire(client).map_err(|exceeded| {
             self.rejected_uploads.inc();
-            if exceeded != Exceeded::Client {
+            if exceeded != ExceededQuota::Client {
                 return ErrorCode::BodyMemory;
             }
             self.warn(client, "--max-client-uploads");
@@ -151,9 +151,9 @@ impl Clients {
         })
     }
 
-    fn acquire_connection(&self, quota: &Quota, client: Option<IpNet>) -> Result<Permit, Exceeded> {
+    fn acquire_connection(&self, quota: &Quota, client: Option<IpNet>) -> Result<Permit, ExceededQuota> {
         quota.acquire(client).inspect_err(|&exceeded| {
-            if exceeded == Exceeded::Client {
+            if exceeded == ExceededQuota::Client {
                 self.rejected_connections.inc();
                 self.warn(client, "--max-client-connections");
             }

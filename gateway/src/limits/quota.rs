@@ -15,7 +15,7 @@ const RESERVED_DIVISOR: usize = 8;
 const SMALL_CLIENT: usize = 16;
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Limits {
+pub(crate) struct QuotaLimits {
     pub(crate) total: usize,
     /// If `None`, only the reserve limits a client.
     pub(crate) per_client: Option<NonZeroUsize>,
@@ -23,16 +23,16 @@ pub(crate) struct Limits {
 
 /// The limit that a client has reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Exceeded {
+pub(crate) enum ExceededQuota {
     Total,
     Client,
 }
 
-impl Limits {
+impl QuotaLimits {
     /// Decides whether a client gets one more. `used_by_client` is `None` if only the total limits it.
-    fn check(self, used: usize, used_by_client: Option<usize>) -> Result<(), Exceeded> {
+    fn check(self, used: usize, used_by_client: Option<usize>) -> Result<(), ExceededQuota> {
         if used >= self.total {
-            return Err(Exceeded::Total);
+            return Err(ExceededQuota::Total);
         }
         let max = match self.per_client {
             Some(max) => max.get(),
@@ -40,19 +40,19 @@ impl Limits {
             None => usize::MAX,
         };
         match used_by_client {
-            Some(used) if used >= max => Err(Exceeded::Client),
+            Some(used) if used >= max => Err(ExceededQuota::Client),
             _ => Ok(()),
         }
     }
 }
 
 pub(crate) struct Quota {
-    limits: Limits,
-    usage: Arc<Mutex<Usage>>,
+    limits: QuotaLimits,
+    usage: Arc<Mutex<QuotaUse>>,
 }
 
 #[derive(Default)]
-struct Usage {
+struct QuotaUse {
     total: usize,
     /// Contains only clients that have a permit, so the total also limits its size.
     by_client: HashMap<IpNet, usize>,
@@ -60,14 +60,14 @@ struct Usage {
 
 /// One unit of a quota. Dropping the permit releases it.
 pub(crate) struct Permit {
-    usage: Arc<Mutex<Usage>>,
+    usage: Arc<Mutex<QuotaUse>>,
     client: Option<IpNet>,
     /// Whether the client had fewer than [`SMALL_CLIENT`] units before this one.
     pub(crate) is_of_small_client: bool,
 }
 
 impl Quota {
-    pub(crate) fn new(limits: Limits) -> Self {
+    pub(crate) fn new(limits: QuotaLimits) -> Self {
         Self {
             limits,
             usage: Arc::default(),
@@ -75,7 +75,7 @@ impl Quota {
     }
 
     /// Takes one unit. If `client` is `None`, it counts only against the total.
-    pub(crate) fn acquire(&self, client: Option<IpNet>) -> Result<Permit, Exceeded> {
+    pub(crate) fn acquire(&self, client: Option<IpNet>) -> Result<Permit, ExceededQuota> {
         let mut usage = self.usage.lock();
         let used_by_client = client.map(|client| usage.by_client.get(&client).copied().unwrap_or(0));
         self.limits.check(usage.total, used_by_client)?;
@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn by_default_many_addresses_are_needed_to_use_everything() {
-        let quota = Quota::new(Limits {
+        let quota = Quota::new(QuotaLimits {
             total: 8192,
             per_client: None,
         });
@@ -128,7 +128,7 @@ mod tests {
         let permits: Vec<_> = (0..66).map(take_all).collect();
         let counts: Vec<_> = permits.iter().map(Vec::len).collect();
         assert_eq!(counts, [&[7168][..], &[16; 64], &[0]].concat());
-        assert_eq!(quota.acquire(None).err(), Some(Exceeded::Total));
+        assert_eq!(quota.acquire(None).err(), Some(ExceededQuota::Total));
     }
 
     proptest! {
@@ -138,15 +138,15 @@ mod tests {
             per_client in 1..5_usize,
             steps in prop::collection::vec((0..4_u8, prop::option::weighted(0.3, 0..12_usize)), 0..100),
         ) {
-            let quota = Quota::new(Limits { total, per_client: NonZeroUsize::new(per_client) });
+            let quota = Quota::new(QuotaLimits { total, per_client: NonZeroUsize::new(per_client) });
             let mut permits: Vec<Permit> = Vec::new();
             for (number, released) in steps {
                 let client = client(number).filter(|_| number > 0);
                 let own = permits.iter().filter(|permit| permit.client == client).count();
                 let expected = if permits.len() == total {
-                    Err(Exceeded::Total)
+                    Err(ExceededQuota::Total)
                 } else if client.is_some() && own == per_client {
-                    Err(Exceeded::Client)
+                    Err(ExceededQuota::Client)
                 } else {
                     Ok(())
                 };

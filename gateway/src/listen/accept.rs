@@ -22,7 +22,7 @@ use super::idle::IdleWatch;
 use super::tls::{self, Tls};
 use crate::config::Config;
 use crate::http::errors::with_client_limit;
-use crate::limits::quota::Exceeded;
+use crate::limits::quota::ExceededQuota;
 use crate::shared::Shared;
 
 /// Maximum number of connections that get an error response at the same time because there are too many
@@ -71,7 +71,7 @@ pub(crate) async fn accept_connections(
             Err(exceeded) => exceeded,
         };
         // If the connection waited in the kernel instead, its client could not distinguish this from a broken server.
-        if exceeded == Exceeded::Total {
+        if exceeded == ExceededQuota::Total {
             shared.metrics.rejected_connections.inc();
         }
         if let Ok(permit) = free_rejections.clone().try_acquire_owned() {
@@ -153,10 +153,10 @@ fn log_rejection(shared: &Shared, client: IpAddr, status: StatusCode) {
 }
 
 /// `limit`: the configured limit for each client address.
-fn describe_rejection(exceeded: Exceeded, limit: Option<NonZeroUsize>) -> (StatusCode, String) {
+fn describe_rejection(exceeded: ExceededQuota, limit: Option<NonZeroUsize>) -> (StatusCode, String) {
     match exceeded {
-        Exceeded::Total => (StatusCode::SERVICE_UNAVAILABLE, "too many connections".into()),
-        Exceeded::Client => (
+        ExceededQuota::Total => (StatusCode::SERVICE_UNAVAILABLE, "too many connections".into()),
+        ExceededQuota::Client => (
             StatusCode::TOO_MANY_REQUESTS,
             with_client_limit(TOO_MANY_OF_CLIENT, limit),
         ),

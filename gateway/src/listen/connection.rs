@@ -17,15 +17,15 @@ use tokio_util::sync::CancellationToken;
 
 use super::counted::{CountedBody, CountedStream};
 use super::idle::ActiveRequest;
-use super::logged::{self, Responded};
+use super::logged::{self, LoggedResponse};
 use crate::access_log;
 use crate::config::Config;
-use crate::http::cors::{self, Access};
+use crate::http::cors::{self, CorsAccess};
 use crate::http::errors::{ErrorFormat, with_client_limit};
 use crate::http::request_body::RequestBody;
 use crate::http::response::{self, HttpResponse};
 use crate::http::stall::StreamExecutor;
-use crate::request::inbound::{Inbound, Origin};
+use crate::request::inbound::{Inbound, RequestSender};
 use crate::shared::Shared;
 use crate::{grpc, jobs, request};
 
@@ -58,7 +58,7 @@ pub(super) async fn serve_connection(
             closing.cancel();
         }
         let (head, body) = http.into_parts();
-        let request = Inbound::new(head, RequestBody::Arriving(body), Origin::client(client));
+        let request = Inbound::new(head, RequestBody::Arriving(body), RequestSender::client(client));
         respond(shared.clone(), ActiveRequest::new(&idle), request)
     });
     let mut builder = http_builder(&shared.config);
@@ -100,7 +100,7 @@ fn respond(
     shared: Arc<Shared>,
     guard: ActiveRequest,
     mut request: Inbound,
-) -> impl Future<Output = Responded> + Send {
+) -> impl Future<Output = LoggedResponse> + Send {
     async move {
         if shared.access_log.is_some() && !access_log::has_entry() {
             return respond_with_log(shared, guard, request).await;
@@ -108,11 +108,11 @@ fn respond(
         let head = &request.head;
         // Closing an idle HTTP/1 connection would race with its next request, so a response announces the end.
         let is_last = head.version != Version::HTTP_2 && shared.admission.is_leaving();
-        let access = Access::of(&shared.config.http.cors_origins, &head.headers);
-        if access == Some(Access::Denied)
-            && let Some(origin) = cors::other_origin(head)
+        let access = CorsAccess::of(&shared.config.http.cors_origins, &head.headers);
+        if access == Some(CorsAccess::Denied)
+            && let Some(sender) = cors::other_origin(head)
         {
-            shared.failure_log.write_denied_origin(origin);
+            shared.failure_log.write_denied_origin(sender);
         }
         // Preflights come before all other checks, because browsers send them without credentials and hide their errors.
         let preflight = access
@@ -121,7 +121,7 @@ fn respond(
         let (mut response, mut permit) = match preflight {
             Some(response) => (response, None),
             None if head_bytes(head) > MAX_HEAD_BYTES as usize => (reject_head(), None),
-            None => match shared.clients.admit_request(request.origin.peer, &head.headers) {
+            None => match shared.clients.admit_request(request.sender.peer, &head.headers) {
                 Ok(permit) if jobs::is_for_jobs(&shared, head) && !grpc::is_inference(head) => {
                     (jobs::handle(&shared, &mut request).await, permit)
                 }
@@ -153,8 +153,8 @@ fn respond_with_log(
     shared: Arc<Shared>,
     guard: ActiveRequest,
     mut request: Inbound,
-) -> BoxFuture<'static, Responded> {
-    let entry = shared.begin_entry(request.origin.peer, &mut request.head, &request.body);
+) -> BoxFuture<'static, LoggedResponse> {
+    let entry = shared.begin_entry(request.sender.peer, &mut request.head, &request.body);
     let response = respond(shared, guard, request);
     match entry {
         Some(entry) => Box::pin(logged::follow(entry, response)),

@@ -9,9 +9,9 @@ use crate::config::Config;
 use crate::limits::quota::Permit;
 
 /// Whether a connection has requests in progress, and since when it has had none.
-pub(super) struct IdleWatch(Mutex<State>);
+pub(super) struct IdleWatch(Mutex<IdleState>);
 
-struct State {
+struct IdleState {
     active_requests: usize,
     had_requests: bool,
     /// When the last response started, or when the connection was opened.
@@ -22,7 +22,7 @@ struct State {
 
 impl IdleWatch {
     pub(super) fn new() -> Self {
-        Self(Mutex::new(State {
+        Self(Mutex::new(IdleState {
             active_requests: 0,
             had_requests: false,
             idle_since: Instant::now(),

@@ -10,14 +10,17 @@ use hyper::Response;
 use hyper::body::{Body, Frame, SizeHint};
 
 use super::counted::CountedBody;
-use crate::access_log::Entry;
+use crate::access_log::PendingLine;
 use crate::http::events::KEEP_ALIVE_COMMENT;
 use crate::http::response_body::{BodyError, ResponseBody};
 
-pub(super) type Responded = Result<Response<CountedBody>, Infallible>;
+pub(super) type LoggedResponse = Result<Response<CountedBody>, Infallible>;
 
 /// Waits for a response, and keeps its entry until its body has ended or its client has disconnected.
-pub(super) async fn follow(entry: Arc<Entry>, response: impl Future<Output = Responded>) -> Responded {
+pub(super) async fn follow(
+    entry: Arc<PendingLine>,
+    response: impl Future<Output = LoggedResponse>,
+) -> LoggedResponse {
     let mut response = entry.scope(response).await?;
     entry.update(|line| line.sent_status = Some(response.status().as_u16()));
     let counted = response.body_mut();
@@ -33,7 +36,7 @@ fn take(body: &mut ResponseBody) -> ResponseBody {
 /// Measures a body. A stream records its result while it is polled or dropped.
 struct LoggedBody {
     body: ResponseBody,
-    entry: Arc<Entry>,
+    entry: Arc<PendingLine>,
 }
 
 impl Body for LoggedBody {

@@ -65,7 +65,7 @@ impl Tls {
 
     /// Replaces the certificate whenever the files have changed. Runs until it is dropped.
     pub(crate) async fn reload_periodically(&self, failures: &IntCounter) {
-        let mut changes = Changes::new(Ok(self.initial.clone()));
+        let mut changes = ChangeDetector::new(Ok(self.initial.clone()));
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let paths = self.paths.clone();
@@ -163,12 +163,12 @@ impl Paths {
 
 /// Reports each change of a value once, when two consecutive reads agree. A chain that is still being written could
 /// otherwise be used without its later certificates.
-struct Changes<T> {
+struct ChangeDetector<T> {
     reported: T,
     previous: T,
 }
 
-impl<T: Clone + PartialEq> Changes<T> {
+impl<T: Clone + PartialEq> ChangeDetector<T> {
     fn new(initial: T) -> Self {
         Self {
             reported: initial.clone(),
@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn a_change_is_reported_once_when_it_is_stable() {
-        let mut changes = Changes::new('a');
+        let mut changes = ChangeDetector::new('a');
         let reported: String = "aabcccdccaa"
             .chars()
             .map(|value| changes.record(value).unwrap_or('.'))

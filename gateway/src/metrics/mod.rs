@@ -16,7 +16,7 @@ use mosec_telemetry::{MetricDescription, MetricsRegistry, ServiceMetricsConfig};
 use prometheus::{Histogram, IntCounter, IntGauge};
 
 use self::jobs::JobFamilies;
-use self::revision::Families;
+use self::revision::RevisionFamilies;
 use self::tokens::TokenFamilies;
 use crate::keys::Keys;
 use crate::on_demand::Gates;
@@ -36,7 +36,7 @@ pub(crate) struct Metrics {
     pub(crate) failed_handshakes: IntCounter,
     pub(crate) failed_reloads: IntCounter,
     pub(crate) dropped_log_lines: IntCounter,
-    pub(crate) of_revisions: Arc<Families>,
+    pub(crate) of_revisions: Arc<RevisionFamilies>,
     pub(crate) tokens: TokenFamilies,
     pub(crate) jobs: JobFamilies,
 }
@@ -83,7 +83,7 @@ impl Metrics {
                 "mosec_gateway_access_log_dropped_lines_total",
                 "Lines of `--access-log` that were dropped because standard output was too slow or failed.",
             )?,
-            of_revisions: Arc::new(Families::new(&registry, throughput)?),
+            of_revisions: Arc::new(RevisionFamilies::new(&registry, throughput)?),
             tokens: TokenFamilies::new(&registry)?,
             jobs: JobFamilies::new(&registry)?,
             registry,

@@ -47,7 +47,7 @@ const INITIAL_REASONS: [ErrorCode; 6] = [
 const MAX_SPANS: usize = 1024;
 
 /// The registered metrics. Each has values for all revisions.
-pub(crate) struct Families {
+pub(crate) struct RevisionFamilies {
     /// MOSEC's counter of responses.
     throughput: Counters,
     requests: Counters,
@@ -57,7 +57,7 @@ pub(crate) struct Families {
     streams: StreamFamilies,
 }
 
-impl Families {
+impl RevisionFamilies {
     pub(crate) fn new(registry: &MetricsRegistry, throughput: Counters) -> prometheus::Result<Self> {
         // From 1 ms, the latency of a small model, to 65 s, after which few clients still wait.
         let latency = HistogramOpts::new(
@@ -100,7 +100,7 @@ pub(crate) struct RevisionMetrics {
     pub(crate) recent: RevisionMeter,
     /// Number of requests that were divided between this revision and newer ones.
     pub(crate) shared_requests: AtomicU64,
-    families: Arc<Families>,
+    families: Arc<RevisionFamilies>,
     pipeline: Arc<PipelineSpec>,
     revision: Revision,
     /// Number of requests with status 200, by route.
@@ -134,7 +134,7 @@ impl OwnedMetrics {
     pub(crate) fn of_topology(
         topology: &Topology,
         previous: &MetricsByRevision,
-        families: &Arc<Families>,
+        families: &Arc<RevisionFamilies>,
     ) -> MetricsByRevision {
         let mut revisions = previous.clone();
         let accepts_requests = |deployment: &&Deployment| deployment.phase.accepts_requests();
@@ -152,7 +152,7 @@ impl OwnedMetrics {
         revisions
     }
 
-    fn new(families: &Arc<Families>, deployment: &Deployment, pipeline_owner: Arc<()>) -> Self {
+    fn new(families: &Arc<RevisionFamilies>, deployment: &Deployment, pipeline_owner: Arc<()>) -> Self {
         let (pipeline, revision) = (&deployment.spec, deployment.revision);
         let (name, revision_label) = (pipeline.name.as_str(), revision.to_string());
         let strong_owner = Arc::new(());

@@ -13,7 +13,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 pub(crate) struct Gate {
-    pub(super) state: Mutex<State>,
+    pub(super) state: Mutex<GateState>,
     /// Notified if the leader may be waiting for a change here.
     pub(super) report_due: Arc<Notify>,
     pub(super) held_gauge: IntGauge,
@@ -22,18 +22,18 @@ pub(crate) struct Gate {
 }
 
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct GateState {
     activity: Activity,
     open: u32,
     /// By the order of their arrival.
-    held: BTreeMap<u64, Held>,
+    held: BTreeMap<u64, HeldRequest>,
     next_number: u64,
     last_used: Option<Instant>,
     /// See [`OpenRequest::backlog_end`]. Cleared when no request is open.
     backlog_end: Option<Instant>,
 }
 
-impl State {
+impl GateState {
     /// Returns when the last held request would begin if each earlier one needed its whole timeout, or else the end of
     /// its `max_start_wait`. `None` if no request is held.
     fn latest_begin(&self, now: Instant) -> Option<Instant> {
@@ -43,7 +43,7 @@ impl State {
     }
 }
 
-struct Held {
+struct HeldRequest {
     since: Instant,
     deadline: Instant,
     timeout: Duration,
@@ -55,7 +55,7 @@ struct Held {
 pub(crate) struct OpenRequest(Arc<Gate>);
 
 /// The place of a request that waits for a start. Dropping it gives up the place.
-pub(crate) struct Ticket {
+pub(crate) struct GateTicket {
     gate: Arc<Gate>,
     number: u64,
     /// Closes if the start has failed.
@@ -73,7 +73,7 @@ impl Gate {
         self.state.lock().activity
     }
 
-    fn open(self: &Arc<Self>, state: &mut State) -> OpenRequest {
+    fn open(self: &Arc<Self>, state: &mut GateState) -> OpenRequest {
         state.open += 1;
         OpenRequest(self.clone())
     }
@@ -86,7 +86,7 @@ impl Gate {
         capacity: u32,
         deadline: Instant,
         timeout: Duration,
-    ) -> Option<Ticket> {
+    ) -> Option<GateTicket> {
         let (sender, started) = oneshot::channel();
         let number = self.update(|state| {
             if state.held.len() >= capacity as usize {
@@ -99,7 +99,7 @@ impl Gate {
             state.next_number += 1;
             state.held.insert(
                 state.next_number,
-                Held {
+                HeldRequest {
                     since,
                     deadline,
                     timeout,
@@ -109,7 +109,7 @@ impl Gate {
             );
             Some(state.next_number)
         })?;
-        Some(Ticket {
+        Some(GateTicket {
             gate: self.clone(),
             number,
             started,
@@ -122,7 +122,7 @@ impl Gate {
     }
 
     /// Changes the state, and ends the wait of all requests if the activity calls for it.
-    fn update<T>(self: &Arc<Self>, change: impl FnOnce(&mut State) -> T) -> T {
+    fn update<T>(self: &Arc<Self>, change: impl FnOnce(&mut GateState) -> T) -> T {
         let mut state = self.state.lock();
         let (result, mut released) = (change(&mut state), Vec::new());
         match state.activity {
@@ -191,7 +191,7 @@ impl Drop for OpenRequest {
     }
 }
 
-impl Drop for Ticket {
+impl Drop for GateTicket {
     fn drop(&mut self) {
         self.gate.state.lock().held.remove(&self.number);
     }

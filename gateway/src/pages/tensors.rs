@@ -4,7 +4,7 @@ use hyper::http::request::Parts;
 use hyper::{Method, StatusCode};
 use mosec_types::ErrorCode;
 use mosec_types::spec::contains_path;
-use mosec_types::spec::protocol::{Call, Target};
+use mosec_types::spec::protocol::{InferenceCall, InferencePath};
 use serde_json::json;
 
 use super::health::can_serve;
@@ -25,14 +25,16 @@ pub(crate) fn respond(shared: &Shared, head: &Parts) -> Option<HttpResponse> {
     if table.tensors.by_name.is_empty() || !contains_path("/v2", path) {
         return None;
     }
-    let mut body = match (path, Target::parse(path)) {
+    let mut body = match (path, InferencePath::parse(path)) {
         ("/v2" | "/v2/", _) => {
             json!({"name": SERVER_NAME, "version": env!("CARGO_PKG_VERSION"), "extensions": EXTENSIONS})
         }
         ("/v2/health/live", _) => json!({"live": true}),
         ("/v2/health/ready", _) => json!({"ready": are_ready(shared, table.tensors.by_name.values())}),
-        (_, Some(Target { name, version, call })) => match table.tensors.find(name, version) {
-            Ok(routes) if call == Call::Ready => json!({"name": name, "ready": are_ready(shared, [routes])}),
+        (_, Some(InferencePath { name, version, call })) => match table.tensors.find(name, version) {
+            Ok(routes) if call == InferenceCall::Ready => {
+                json!({"name": name, "ready": are_ready(shared, [routes])})
+            }
             // The route was added a moment ago.
             Ok(_) => return Some(error(ErrorCode::NoReplica, ErrorCode::NoReplica.text().into())),
             Err(text) => return Some(error(ErrorCode::UnknownRoute, text)),

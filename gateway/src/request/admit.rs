@@ -33,15 +33,15 @@ pub(crate) async fn admit(shared: &Shared, request: &mut Inbound) -> Result<Admi
         Some(route) => route,
         None => Box::pin(models::select(shared, request)).await?,
     };
-    let of_job = request.origin.job.as_ref().and_then(|job| job.request_id());
+    let of_job = request.sender.job.as_ref().and_then(|job| job.request_id());
     let id = of_job.unwrap_or_else(|| shared.new_request_id());
     access_log::record(|line| line.route = Some(route.names()));
     // With `--cors-origins`, a preflight would not have come this far.
     if cors::requested_method(&request.head).is_some()
         && (route.requires_key || !route.accepts(&request.head.method))
-        && let Some(origin) = cors::other_origin(&request.head)
+        && let Some(sender) = cors::other_origin(&request.head)
     {
-        shared.failure_log.write_denied_origin(origin);
+        shared.failure_log.write_denied_origin(sender);
     }
     if route.requires_key
         && let Err(rejection) = check_key(shared, &route, request).await
@@ -74,18 +74,18 @@ pub(crate) async fn admit(shared: &Shared, request: &mut Inbound) -> Result<Admi
     Ok(Admitted { route, id })
 }
 
-/// Checks the API key of a request, and adds it to the origin.
+/// Checks the API key of a request, and adds it to the sender.
 async fn check_key(shared: &Shared, route: &Route, request: &mut Inbound) -> Result<(), Rejection> {
-    let key = match &request.origin.job {
+    let key = match &request.sender.job {
         Some(job) => shared.keys.find_stored(&job.owner, Some(&route.pipeline.name))?,
         None => shared.keys.take_from(&mut request.head.headers)?,
     };
     key.check_scope(&route.pipeline.name)?;
     // The limits have applied to the submission of a job.
-    if request.origin.job.is_none() {
+    if request.sender.job.is_none() {
         request.permits.key = Some(shared.keys.start(&key).await?);
     }
-    request.origin.key = Some(key);
+    request.sender.key = Some(key);
     Ok(())
 }
 

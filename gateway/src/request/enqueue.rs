@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hyper::{HeaderMap, Method};
 use mosec_dispatch::{
-    Fact, Outcome, Payload, Request, Responder, ResponseSink, Returned, Stream, TracedStages, Tunnel,
+    Fact, Outcome, Payload, Request, Responder, ResponseSink, Returned, StreamState, TracedStages, Tunnel,
     affinity, pin,
 };
 use mosec_types::{ErrorCode, ReplicaId, RequestId};
@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::headers;
-use super::inbound::{Inbound, Origin};
+use super::inbound::{Inbound, RequestSender};
 use super::replica_choice::{ReplicaChoice, SessionBinding, SessionRestart};
 use crate::access_log;
 use crate::http::errors::ErrorFormat;
@@ -39,7 +39,7 @@ pub(super) fn enqueue(
     let mut is_last_attempt = false;
     loop {
         let headers = headers::collect(&received.first_lines, &route.headers, http_headers)?;
-        let headers = match received.origin.key_name(route) {
+        let headers = match received.sender.key_name(route) {
             Some(name) => headers::with_key_name(&headers, name)?,
             None => headers,
         };
@@ -47,7 +47,7 @@ pub(super) fn enqueue(
         let mut request = Request {
             id: received.id,
             route: route.index,
-            origin: received.origin.for_queues(),
+            class: received.sender.queue_class(),
             deadline: received.deadline(route),
             arrived: received.arrived,
             headers,
@@ -57,11 +57,11 @@ pub(super) fn enqueue(
             // The metrics contain the spans of all requests except streams and requests with a connection.
             traced: route.kind == RouteKind::Batches,
             spans: Vec::new(),
-            stream: Stream::new(route.pipeline.declared_timeout(route.index)),
+            stream: StreamState::new(route.pipeline.declared_timeout(route.index)),
             responder,
         };
         // A successor with events has no jobs, and its events must not be read as progress.
-        if let Some(job) = &received.origin.job
+        if let Some(job) = &received.sender.job
             && !route.is_sse_worker()
             && let Err(code) = job.attach(&mut request)
         {
@@ -125,7 +125,7 @@ pub(super) struct ReceivedRequest {
     /// Number of replicas that failed while they had the request.
     pub(super) losses: u8,
     pub(super) replica: ReplicaChoice,
-    origin: Origin,
+    sender: RequestSender,
 }
 
 impl ReceivedRequest {
@@ -144,7 +144,7 @@ impl ReceivedRequest {
             was_queued: false,
             losses: 0,
             replica: ReplicaChoice::Any,
-            origin: request.origin.clone(),
+            sender: request.sender.clone(),
         }
     }
 
@@ -165,7 +165,7 @@ impl ReceivedRequest {
 
     /// Lets only the process of `owner` serve the request, if it names one.
     pub(super) fn bind_to_session(&mut self, route: &mut Arc<Route>, owner: pin::Owner, may_restart: bool) {
-        let Some(pin::Process { node, .. }) = owner.process else {
+        let Some(pin::ProcessToken { node, .. }) = owner.process else {
             return;
         };
         let line = pin::session_line(owner, &pin::scope(&route.pipeline, route.last_stage));
@@ -215,7 +215,7 @@ impl ReceivedRequest {
     }
 
     pub(super) fn deadline(&self, route: &Route) -> Instant {
-        if let Some(job) = &self.origin.job {
+        if let Some(job) = &self.sender.job {
             return job.deadline;
         }
         self.backlog_end.map_or(self.arrived, |end| end.max(self.arrived)) + route.timeout

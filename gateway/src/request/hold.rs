@@ -10,7 +10,7 @@ use mosec_types::{ErrorCode, RequestId};
 use tokio::time::{Instant, sleep_until};
 
 use super::count::CountGuard;
-use super::early_head::Waiting;
+use super::early_head::WaitState;
 use super::inbound::Inbound;
 use super::large;
 use super::receive::{max_bytes, store_early};
@@ -33,7 +33,7 @@ pub(super) async fn until_active(
     route: Arc<Route>,
     id: RequestId,
     request: &mut Inbound,
-    waiting: &Waiting,
+    waiting: &WaitState,
 ) -> Result<(Arc<Route>, Option<Duration>), Reply> {
     let find_gate = |_| shared.router.gates.get(&route.pipeline.name);
     let Some(gate) = route.pipeline.idle_timeout.and_then(find_gate) else {
@@ -63,7 +63,7 @@ async fn hold(
     gate: &Arc<Gate>,
     route: &Route,
     request: &mut Inbound,
-    waiting: &Waiting,
+    waiting: &WaitState,
 ) -> Result<(Arc<Route>, Duration), RequestError> {
     shared.admission.reserve(&mut request.permits)?;
     let has_coding = request.head.headers.contains_key(CONTENT_ENCODING);

@@ -18,13 +18,13 @@ use crate::routing::route::Route;
 pub(crate) struct Inbound {
     pub(crate) head: Parts,
     pub(crate) body: RequestBody,
-    pub(crate) origin: Origin,
+    pub(crate) sender: RequestSender,
     pub(crate) permits: Permits,
 }
 
 /// The sender of a request. Unlike the head, a client cannot forge it.
 #[derive(Clone)]
-pub(crate) struct Origin {
+pub(crate) struct RequestSender {
     /// The other end of the connection, which may be a proxy. A job has that of its submission.
     pub(crate) peer: IpAddr,
     /// The valid API key of an admitted request. Only routes with keys or models look for one.
@@ -33,7 +33,7 @@ pub(crate) struct Origin {
     pub(super) job: Option<Arc<JobContext>>,
 }
 
-impl Origin {
+impl RequestSender {
     pub(crate) fn client(peer: IpAddr) -> Self {
         Self {
             peer,
@@ -43,8 +43,8 @@ impl Origin {
     }
 
     /// Returns the facts by which queues order the request. [`JobContext::attach`] replaces them.
-    pub(super) fn for_queues(&self) -> mosec_dispatch::Origin {
-        mosec_dispatch::Origin::client(self.key.as_deref().map(KnownKey::name))
+    pub(super) fn queue_class(&self) -> mosec_dispatch::QueueClass {
+        mosec_dispatch::QueueClass::client(self.key.as_deref().map(KnownKey::name))
     }
 
     /// Returns the name for `ctx.key_name`. A route without keys has none, because it has not checked the scope.
@@ -62,11 +62,11 @@ impl Origin {
 }
 
 impl Inbound {
-    pub(crate) fn new(head: Parts, body: RequestBody, origin: Origin) -> Self {
+    pub(crate) fn new(head: Parts, body: RequestBody, sender: RequestSender) -> Self {
         Self {
             head,
             body,
-            origin,
+            sender,
             permits: Permits::default(),
         }
     }
@@ -74,7 +74,10 @@ impl Inbound {
     /// Moves the request out of a borrow, and leaves an empty one.
     pub(super) fn take(&mut self) -> Self {
         let (head, body) = hyper::Request::default().into_parts();
-        mem::replace(self, Self::new(head, body, Origin::client(self.origin.peer)))
+        mem::replace(
+            self,
+            Self::new(head, body, RequestSender::client(self.sender.peer)),
+        )
     }
 
     /// Reads and drops the body of a rejected request, if its connection needs this for the next one.

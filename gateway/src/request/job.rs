@@ -4,8 +4,8 @@ use std::sync::{Arc, OnceLock};
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
-use mosec_dispatch::job::Progress;
-use mosec_dispatch::{Fact, Origin, Outcome, Payload, Request, ResponseSink, Tunnel};
+use mosec_dispatch::job::JobProgress;
+use mosec_dispatch::{Fact, Outcome, Payload, QueueClass, Request, ResponseSink, Tunnel};
 use mosec_types::spec::MAX_HEADER_BYTES;
 use mosec_types::{ErrorCode, RequestId};
 use parking_lot::Mutex;
@@ -15,14 +15,14 @@ use crate::access_log;
 
 const ID_HEADER: HeaderName = HeaderName::from_static(Fact::JOB_HEADER);
 
-/// One attempt of a job. Its runner shares it with the origin of its request.
+/// One attempt of a job. Its runner shares it with the sender of its request.
 pub(crate) struct JobContext {
     id: String,
     /// The hash of the key that has submitted the job, or an empty string.
     pub(super) owner: String,
     /// Replaces the timeout of the pipeline.
     pub(super) deadline: Instant,
-    origin: Origin,
+    class: QueueClass,
     started: OnceLock<Instant>,
     progress: Mutex<Option<f64>>,
     /// The exception behind an `inference internal error`. Only operators may see it.
@@ -30,12 +30,12 @@ pub(crate) struct JobContext {
 }
 
 impl JobContext {
-    pub(crate) fn new(id: &str, owner: &str, deadline: Instant, origin: Origin) -> Arc<Self> {
+    pub(crate) fn new(id: &str, owner: &str, deadline: Instant, class: QueueClass) -> Arc<Self> {
         Arc::new(Self {
             id: id.to_owned(),
             owner: owner.to_owned(),
             deadline,
-            origin,
+            class,
             started: OnceLock::new(),
             progress: Mutex::default(),
             exception: OnceLock::new(),
@@ -84,7 +84,7 @@ impl JobContext {
         }
         headers.extend_from_slice(&request.headers);
         request.headers = headers.into();
-        request.origin = self.origin;
+        request.class = self.class;
         request.responder.wrap(|sink| JobSink {
             sink,
             job: self.clone(),
@@ -119,7 +119,7 @@ impl ResponseSink for JobSink {
         self.sink.respond(outcome);
     }
 
-    fn progress(&self, progress: Progress) {
+    fn progress(&self, progress: JobProgress) {
         // The start may be reported after the first progress, and again by each stage.
         self.job.started.get_or_init(Instant::now);
         if let Some(fraction) = progress.fraction() {
@@ -128,7 +128,7 @@ impl ResponseSink for JobSink {
     }
 
     fn connect(&self, tunnel: Tunnel) {
-        self.progress(Progress::STARTED);
+        self.progress(JobProgress::STARTED);
         self.sink.connect(tunnel);
     }
 

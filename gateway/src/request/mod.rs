@@ -33,7 +33,7 @@ use hyper::Method;
 use mosec_types::RequestId;
 
 pub(crate) use self::admit::{Admitted, admit, reject};
-use self::early_head::{EarlyHead, Waiting};
+use self::early_head::{EarlyHead, WaitState};
 use self::inbound::Inbound;
 use self::models::TokenMeter;
 pub(crate) use self::models::form::boundary as form_boundary;
@@ -71,7 +71,7 @@ pub(crate) async fn handle(shared: &Arc<Shared>, request: &mut Inbound) -> Reply
 pub(crate) async fn run(shared: &Arc<Shared>, admitted: Admitted, request: &mut Inbound) -> Reply {
     let Admitted { route, id } = admitted;
     let (is_engine, is_head) = (route.is_engine(), request.head.method == Method::HEAD);
-    let resender = match route.has_at_most_once_stage() && request.origin.job.is_none() {
+    let resender = match route.has_at_most_once_stage() && request.sender.job.is_none() {
         true => Resender::of(&request.head.headers),
         false => None,
     };
@@ -89,7 +89,7 @@ pub(crate) async fn run(shared: &Arc<Shared>, admitted: Admitted, request: &mut 
     let mut reply = if early_head::is_needed(&route) && !is_head {
         Box::pin(run_with_early_head(shared.clone(), route, id, request.take())).await
     } else if route.has_connections() || route.pipeline.idle_timeout.is_some() {
-        Box::pin(run_when_active(shared, route, id, request, &Waiting::default())).await
+        Box::pin(run_when_active(shared, route, id, request, &WaitState::default())).await
     } else {
         infer::handle(shared, route, id, request).await
     };
@@ -132,7 +132,7 @@ async fn run_when_active(
     route: Arc<Route>,
     id: RequestId,
     request: &mut Inbound,
-    waiting: &Waiting,
+    waiting: &WaitState,
 ) -> Reply {
     let (route, waited) = match hold::until_active(shared, route, id, request, waiting).await {
         Ok(released) => released,

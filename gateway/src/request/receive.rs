@@ -32,11 +32,11 @@ pub(super) async fn receive_body(
         return Err(code);
     }
     let (coding, mut memory) = (coding?, MemoryPermit::default());
-    let origin = request.origin.for_queues();
+    let sender = request.sender.queue_class();
     let check_admission = || {
         shared
             .router
-            .check_admission(route, &origin)
+            .check_admission(route, &sender)
             .inspect_err(|&code| {
                 // The latency is zero, so that the time a slow client needs to send its body does not count.
                 route.record_result(code, Duration::ZERO);
@@ -123,7 +123,7 @@ pub(crate) async fn read(
     check_admission: impl Fn() -> Result<(), ErrorCode>,
 ) -> Result<Payload, ErrorCode> {
     let Inbound {
-        head, body, origin, ..
+        head, body, sender, ..
     } = request;
     let body = match body {
         RequestBody::Arriving(body) => body,
@@ -141,7 +141,7 @@ pub(crate) async fn read(
         expects_continue: head.headers.contains_key(EXPECT),
         blocks_next_request: head.version <= Version::HTTP_11,
     };
-    let admit_upload = || shared.clients.admit_upload(origin.peer, &head.headers);
+    let admit_upload = || shared.clients.admit_upload(sender.peer, &head.headers);
     reader.read(check_admission, admit_upload).await
 }
 

@@ -6,7 +6,7 @@ use hyper::Method;
 use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
 use mosec_types::ErrorCode;
-use mosec_types::spec::protocol::{Call, Target};
+use mosec_types::spec::protocol::{InferenceCall, InferencePath};
 
 use crate::access_log;
 use crate::http::compression::ContentCoding;
@@ -21,9 +21,9 @@ const MAX_ERROR_BYTES: usize = 1 << 20;
 
 /// Sets the header for the call in the path. Returns a response if the method or the coding is wrong.
 pub(super) fn prepare(shared: &Shared, route: &Route, head: &mut Parts) -> Option<Box<HttpResponse>> {
-    let call = Target::parse(head.uri.path())?.call;
+    let call = InferencePath::parse(head.uri.path())?.call;
     let methods: &[Method] = match call {
-        Call::Infer => &[Method::POST],
+        InferenceCall::Infer => &[Method::POST],
         _ => &[Method::GET, Method::HEAD],
     };
     if !methods.contains(&head.method) {
@@ -33,7 +33,7 @@ pub(super) fn prepare(shared: &Shared, route: &Route, head: &mut Parts) -> Optio
         return Some(ErrorFormat::Tensors.apply(response, "").into());
     }
     match call {
-        Call::Config => head.headers.insert(MODEL_CONFIG, HeaderValue::from_static("1")),
+        InferenceCall::Config => head.headers.insert(MODEL_CONFIG, HeaderValue::from_static("1")),
         _ => head.headers.remove(MODEL_CONFIG),
     };
     if ContentCoding::of_request(&head.headers).is_ok_and(|it| it.is_none() || shared.compressor.is_some()) {

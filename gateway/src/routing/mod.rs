@@ -25,7 +25,7 @@ use self::route::{Route, stage_name};
 use self::sessions::SessionNodes;
 use self::table::RouteTable;
 use self::weighted::PathRoutes;
-use crate::metrics::revision::Families;
+use crate::metrics::revision::RevisionFamilies;
 use crate::on_demand::Gates;
 
 /// The current routes and their dispatchers. [`topology`] updates them.
@@ -40,7 +40,7 @@ pub(crate) struct Router {
     pub(crate) gates: Gates,
     pub(crate) unready_stages: UnreadyStages,
     pub(crate) session_nodes: SessionNodes,
-    families: Arc<Families>,
+    families: Arc<RevisionFamilies>,
     replica_grace: Duration,
     health_paths: Vec<String>,
 }
@@ -49,7 +49,7 @@ impl Router {
     pub(crate) fn new(
         dispatchers: Registry,
         gates: Gates,
-        families: Arc<Families>,
+        families: Arc<RevisionFamilies>,
         replica_grace: Duration,
         health_paths: Vec<String>,
     ) -> Self {
@@ -154,7 +154,7 @@ impl Router {
     pub(crate) fn check_admission(
         &self,
         route: &Route,
-        origin: &mosec_dispatch::Origin,
+        origin: &mosec_dispatch::QueueClass,
     ) -> Result<(), ErrorCode> {
         let dispatcher = self.dispatchers.dispatcher(route.first_stage);
         match dispatcher.and_then(|dispatcher| dispatcher.check_admission(origin)) {

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use mosec_types::spec::TENSOR_MODELS_PATH;
-use mosec_types::spec::protocol::Target;
+use mosec_types::spec::protocol::InferencePath;
 
 use super::weighted::{PathRoutes, WeightedRoute};
 
@@ -35,8 +35,8 @@ impl TensorRoutes {
     }
 
     /// Returns the parts of a path that belongs to one of the routes.
-    pub(crate) fn owned<'a>(&self, path: &'a str) -> Option<Target<'a>> {
-        Target::parse(path).filter(|target| self.by_name.contains_key(target.name))
+    pub(crate) fn owned<'a>(&self, path: &'a str) -> Option<InferencePath<'a>> {
+        InferencePath::parse(path).filter(|target| self.by_name.contains_key(target.name))
     }
 
     /// Returns the routes of a model, or the text for status 404.

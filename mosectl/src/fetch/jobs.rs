@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use mosec_cli::failure::{Failure, Result, VERSION_MISMATCH, new_call_failure};
-use mosec_jobs::operate::{Access, Action, Answer, Filter, Kind, Operation, merge_errors};
+use mosec_jobs::operate::{Action, Answer, Filter, IdKind, Operation, UserLimits, merge_errors};
 use mosec_jobs::{Status, Store};
 use mosec_types::PipelineName;
 use mosec_types::units::{parse_choice, parse_duration, to_millis};
@@ -29,7 +29,7 @@ pub(crate) struct Conditions {
     pub(crate) state: Option<Status>,
     /// Only this kind: job, batch or file.
     #[arg(long, value_parser = parse_kind)]
-    pub(crate) kind: Option<Kind>,
+    pub(crate) kind: Option<IdKind>,
     /// Only work whose error contains this text. The lines of batches are not searched.
     #[arg(long, value_name = "TEXT", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(crate) error: Option<String>,
@@ -55,12 +55,12 @@ pub(crate) fn parse_state(text: &str) -> Result<Status, String> {
     parse_choice(text, &Status::ALL.map(|state| (state.as_str(), state)))
 }
 
-pub(crate) fn parse_kind(text: &str) -> Result<Kind, String> {
-    parse_choice(text, &Kind::ALL.map(|kind| (kind.as_str(), kind)))
+pub(crate) fn parse_kind(text: &str) -> Result<IdKind, String> {
+    parse_choice(text, &IdKind::ALL.map(|kind| (kind.as_str(), kind)))
 }
 
 pub(crate) fn parse_id(text: &str) -> Result<String, String> {
-    let id = Kind::of(text).map(|_| text.to_owned());
+    let id = IdKind::of(text).map(|_| text.to_owned());
     id.ok_or_else(|| {
         format!("expected the ID of a job, batch or file as `mosectl jobs list` shows it, found {text:?}")
     })
@@ -97,7 +97,7 @@ impl Source<'_> {
         }
         let item = items.pop().ok_or_else(|| not_found(id))?;
         let errors = match item.kind {
-            Kind::Batch => self.errors(Some(id), &all, 1).await?.errors,
+            IdKind::Batch => self.errors(Some(id), &all, 1).await?.errors,
             _ => Vec::new(),
         };
         Ok(Details { item, errors })
@@ -111,7 +111,7 @@ impl Source<'_> {
     ) -> Result<Errors> {
         let mut report = Errors::default();
         for operation in self.plan(Action::Errors, id, conditions).await? {
-            let limit = limit.div_ceil(if operation.kind == Kind::Batch {
+            let limit = limit.div_ceil(if operation.kind == IdKind::Batch {
                 JOBS_PER_BATCH
             } else {
                 1
@@ -165,9 +165,11 @@ impl Source<'_> {
         match id {
             _ if !changes.is_empty() => Ok(changes),
             _ if !changes.skipped.is_empty() => Err(anyhow!(changes.render(action)).into()),
-            Some(id) if Kind::of(id) == Some(Kind::File) && action != Action::Delete => Err(Failure::usage(
-                format!("{id} is a file, which can only be deleted: name its batch"),
-            )),
+            Some(id) if IdKind::of(id) == Some(IdKind::File) && action != Action::Delete => {
+                Err(Failure::usage(format!(
+                    "{id} is a file, which can only be deleted: name its batch"
+                )))
+            }
             Some(id) => Err(not_found(id)),
             None => Ok(changes),
         }
@@ -186,8 +188,8 @@ impl Source<'_> {
             error: conditions.error.clone(),
             older_than_ms: conditions.older_than.map(to_millis),
         };
-        let wanted = conditions.kind.or(id.and_then(Kind::of));
-        let kinds = Kind::ALL
+        let wanted = conditions.kind.or(id.and_then(IdKind::of));
+        let kinds = IdKind::ALL
             .into_iter()
             .filter(|kind| wanted.is_none_or(|wanted| wanted == *kind));
         Ok(kinds
@@ -217,7 +219,7 @@ impl Source<'_> {
 
     async fn step(self, operation: &Operation) -> Result<Answer> {
         let client = match self {
-            Self::Store(store) => return Ok(store.operate(operation, &Access::default()).await?),
+            Self::Store(store) => return Ok(store.operate(operation, &UserLimits::default()).await?),
             Self::Cluster(cluster) => &cluster.client,
         };
         let json = serde_json::to_string(operation)?;

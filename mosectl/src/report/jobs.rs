@@ -3,12 +3,12 @@
 use mosec_cli::format;
 use mosec_cli::format::{dash, format_size, format_time, new_table, summarize_error};
 use mosec_jobs::Status;
-use mosec_jobs::operate::{Action, Answer, ErrorGroup, Item, Kind};
+use mosec_jobs::operate::{Action, Answer, ErrorGroup, IdKind, ListedItem};
 use serde::Serialize;
 
 #[derive(Default, Serialize)]
 pub(crate) struct List {
-    pub(crate) items: Vec<Item>,
+    pub(crate) items: Vec<ListedItem>,
     pub(crate) has_more: bool,
     pub(crate) bytes: Option<u64>,
     pub(crate) max_bytes: Option<u64>,
@@ -51,7 +51,7 @@ impl List {
 #[derive(Serialize)]
 pub(crate) struct Details {
     #[serde(flatten)]
-    pub(crate) item: Item,
+    pub(crate) item: ListedItem,
     /// Those of the lines of a batch.
     pub(crate) errors: Vec<ErrorGroup>,
 }
@@ -120,11 +120,11 @@ pub(crate) struct Skipped {
 }
 
 impl Changes {
-    pub(crate) fn add(&mut self, kind: Kind, answer: Answer) {
+    pub(crate) fn add(&mut self, kind: IdKind, answer: Answer) {
         match kind {
-            Kind::Job => self.jobs += answer.changed,
-            Kind::Batch => self.batches += answer.changed,
-            Kind::File => self.files += answer.changed,
+            IdKind::Job => self.jobs += answer.changed,
+            IdKind::Batch => self.batches += answer.changed,
+            IdKind::File => self.files += answer.changed,
         }
         self.new_batches.extend(answer.new_batches);
         for (reason, count) in answer.skipped {
@@ -175,7 +175,7 @@ impl Changes {
     }
 }
 
-fn common_facts(item: &Item) -> [(&'static str, Option<String>); 6] {
+fn common_facts(item: &ListedItem) -> [(&'static str, Option<String>); 6] {
     let pipelines = Vec::from_iter(item.pipelines.iter().map(|name| name.as_str())).join(",");
     [
         ("id", Some(item.id.clone())),
@@ -187,7 +187,7 @@ fn common_facts(item: &Item) -> [(&'static str, Option<String>); 6] {
     ]
 }
 
-fn progress(item: &Item) -> Option<String> {
+fn progress(item: &ListedItem) -> Option<String> {
     let rest = if item.state == Some(Status::Cancelled) {
         "failed or cancelled"
     } else {
@@ -207,7 +207,10 @@ fn progress(item: &Item) -> Option<String> {
 fn error_table(groups: &[ErrorGroup]) -> String {
     let mut table = new_table(&["FAILED", "EXAMPLE", "ERROR"]);
     for group in groups {
-        let count = format::count(group.count, if group.kind == Kind::Job { "job" } else { "line" });
+        let count = format::count(
+            group.count,
+            if group.kind == IdKind::Job { "job" } else { "line" },
+        );
         table.add_row([&count, &group.example, &group.error]);
     }
     table.trim_fmt() + "\n"

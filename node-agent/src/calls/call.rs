@@ -9,7 +9,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::header::HeaderValue;
 use mosec_dispatch::{
-    Fact, Outcome, Payload, Registry, Request, Responder, ResponseSink, Stream, Tunnel, retry, timing,
+    Fact, Outcome, Payload, Registry, Request, Responder, ResponseSink, StreamState, Tunnel, retry, timing,
 };
 use mosec_types::spec::MAX_LINK_REQUEST_BYTES;
 use mosec_types::{ErrorCode, Span, SpanKind, StageKey};
@@ -17,8 +17,8 @@ use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::io::InspectReader;
 
-use super::callee::{Callee, Kind};
-use super::frame::{NewCall, Reply};
+use super::callee::{Callee, CalleeKind};
+use super::frame::{NewCall, ReplyFrame};
 use super::http;
 use super::trace::{CallSpan, CallTracer};
 use crate::pool::worker::engine::send_request;
@@ -38,13 +38,13 @@ const RENEWALS_PER_TIMEOUT: u32 = 4;
 /// The way back to the worker.
 pub(super) struct Replies<'a> {
     pub(super) number: u64,
-    pub(super) sender: &'a mpsc::Sender<(u64, Reply)>,
+    pub(super) sender: &'a mpsc::Sender<(u64, ReplyFrame)>,
     /// Has a permit for each byte of data that the worker still accepts.
     pub(super) window: Arc<Semaphore>,
 }
 
 impl Replies<'_> {
-    async fn send(&self, reply: Reply) {
+    async fn send(&self, reply: ReplyFrame) {
         // The receiver lives as long as the calls.
         let _ = self.sender.send((self.number, reply)).await;
     }
@@ -55,7 +55,7 @@ impl Replies<'_> {
             if let Ok(permits) = self.window.acquire_many(piece.len() as u32).await {
                 permits.forget();
             }
-            self.send(Reply::Data(piece)).await;
+            self.send(ReplyFrame::Data(piece)).await;
         }
     }
 }
@@ -117,14 +117,14 @@ impl<'a> Call<'a> {
         let span = tracer.and_then(|tracer| tracer.begin(&mut new));
         // The rest goes through the tunnel.
         let (headers, payload) = match callee.kind() {
-            Kind::Batches => (std::mem::take(&mut new.lines), std::mem::take(&mut new.payload)),
-            Kind::Connections => (Bytes::new(), std::mem::take(&mut new.payload)),
-            Kind::Engine => Default::default(),
+            CalleeKind::Batches => (std::mem::take(&mut new.lines), std::mem::take(&mut new.payload)),
+            CalleeKind::Connections => (Bytes::new(), std::mem::take(&mut new.payload)),
+            CalleeKind::Engine => Default::default(),
         };
         let mut request = Request {
             id: new.request,
             route: callee.caller.spec.call_route(callee.index),
-            origin: callee.caller.callers.record_call(
+            class: callee.caller.callers.record_call(
                 new.request,
                 callee.caller.stage.stage,
                 callee.index,
@@ -138,10 +138,10 @@ impl<'a> Call<'a> {
             traced: is_traced,
             affinity: None,
             spans: Vec::new(),
-            stream: Stream::new(new.timeout),
+            stream: StreamState::new(new.timeout),
             responder: Responder::new(Sink(sender)),
         };
-        if request.origin.is_job && callee.kind() == Kind::Engine {
+        if request.class.is_job && callee.kind() == CalleeKind::Engine {
             request.headers = Bytes::from_static(Fact::CHECK_CRASH_LINE);
         }
         if let Some(span) = &span {
@@ -211,13 +211,13 @@ impl<'a> Call<'a> {
                         break last;
                     }
                 }
-                Ok(None) => break Reply::error(ErrorCode::Internal),
+                Ok(None) => break ReplyFrame::error(ErrorCode::Internal),
                 Err(_) if is_held => {}
-                Err(_) => break Reply::error(ErrorCode::DeadlineExceeded),
+                Err(_) => break ReplyFrame::error(ErrorCode::DeadlineExceeded),
             }
         };
         self.events.close();
-        if let Reply::Result(code, payload) = &last {
+        if let ReplyFrame::Result(code, payload) = &last {
             // The payload of a `Response` begins with its status.
             let own = payload.get(..3).filter(|_| *code == ErrorCode::Response);
             (self.status, self.code) = (own.and_then(parse_status).unwrap_or(code.http_status()), *code);
@@ -229,23 +229,22 @@ impl<'a> Call<'a> {
         self.deadline = self
             .deadline
             .max(Instant::now() + self.callee.timeout_of_caller());
-        self.replies.send(Reply::Progress).await;
+        self.replies.send(ReplyFrame::Progress).await;
     }
 
     /// Returns the time for which the callee may send nothing. Workers apply their timeout themselves.
     fn max_silence(&self) -> Duration {
         match self.callee.kind() {
-            Kind::Engine => self.callee.stage.timeout,
-            Kind::Batches | Kind::Connections => Duration::MAX,
+            CalleeKind::Engine => self.callee.stage.timeout,
+            CalleeKind::Batches | CalleeKind::Connections => Duration::MAX,
         }
     }
 
-    fn to_result(&self, outcome: &Outcome) -> Reply {
+    fn to_result(&self, outcome: &Outcome) -> ReplyFrame {
         match (outcome.code, self.callee.kind()) {
             // The head of the response was incomplete, or an engine has closed the connection.
-            (ErrorCode::Ok, Kind::Connections | Kind::Engine) | (ErrorCode::WorkerCrashed, Kind::Engine) => {
-                Reply::error(ErrorCode::ReplicaLost)
-            }
+            (ErrorCode::Ok, CalleeKind::Connections | CalleeKind::Engine)
+            | (ErrorCode::WorkerCrashed, CalleeKind::Engine) => ReplyFrame::error(ErrorCode::ReplicaLost),
             // The limit of links also applies within a node, so that a call does not depend on where its callee runs.
             _ if outcome.payload.len() as u64 > MAX_LINK_REQUEST_BYTES => {
                 let (name, bytes, limit) = (
@@ -256,19 +255,19 @@ impl<'a> Call<'a> {
                 let text = format!(
                     "the result of {name} has {bytes} bytes, but a call may return {limit} MiB: yield it in parts"
                 );
-                Reply::Result(ErrorCode::Worker, text.into())
+                ReplyFrame::Result(ErrorCode::Worker, text.into())
             }
-            (code, _) => Reply::Result(code, outcome.payload.to_bytes()),
+            (code, _) => ReplyFrame::Result(code, outcome.payload.to_bytes()),
         }
     }
 
     /// Runs one attempt over a tunnel, and returns the last reply. Returns `None` if the replica has failed before its
     /// response, so that the stage decides about another attempt.
-    async fn exchange(&mut self, tunnel: Tunnel) -> Option<Reply> {
+    async fn exchange(&mut self, tunnel: Tunnel) -> Option<ReplyFrame> {
         let connected = Instant::now();
         let mut request = match http::create_request(&self.new) {
             Ok(request) => request,
-            Err(text) => return Some(Reply::Result(ErrorCode::Worker, text.into())),
+            Err(text) => return Some(ReplyFrame::Result(ErrorCode::Worker, text.into())),
         };
         let engine = self.callee.stage.engine.as_ref();
         let may_repeat = engine.is_none_or(|engine| !engine.rules.safe_retries)
@@ -291,8 +290,8 @@ impl<'a> Call<'a> {
         let (response, _connection) = match result {
             Ok(Ok(response)) => response,
             Ok(Err(_)) if may_repeat => return None,
-            Ok(Err(_)) => return Some(Reply::error(ErrorCode::ReplicaLost)),
-            Err(_) => return Some(Reply::error(ErrorCode::DeadlineExceeded)),
+            Ok(Err(_)) => return Some(ReplyFrame::error(ErrorCode::ReplicaLost)),
+            Err(_) => return Some(ReplyFrame::error(ErrorCode::DeadlineExceeded)),
         };
         // No other attempt follows, and both may keep a large buffer during a long stream.
         (self.new.lines, self.new.payload) = Default::default();
@@ -304,34 +303,34 @@ impl<'a> Call<'a> {
         // A caller may stop reading as soon as it has what it needs, so this does not count as a cancellation.
         (self.status, self.code) = (response.status().as_u16(), ErrorCode::Response);
         self.replies
-            .send(Reply::Head(self.status, http::to_lines(response.headers())))
+            .send(ReplyFrame::Head(self.status, http::to_lines(response.headers())))
             .await;
         Some(self.pass_body(response.into_body(), may_repeat).await)
     }
 
     /// Sends the data of a response, and returns the last reply.
-    async fn pass_body(&mut self, mut body: Incoming, may_repeat: bool) -> Reply {
+    async fn pass_body(&mut self, mut body: Incoming, may_repeat: bool) -> ReplyFrame {
         loop {
             let frame = match timeout(self.max_silence(), body.frame()).await {
                 Ok(Some(Ok(frame))) => frame,
-                Ok(None) => return Reply::End(Bytes::new()),
+                Ok(None) => return ReplyFrame::End(Bytes::new()),
                 Ok(Some(Err(_))) => {
                     let text = format!("the response of {} was interrupted", self.callee.stage.name);
                     (self.status, self.code) = (ErrorCode::ReplicaLost.http_status(), ErrorCode::ReplicaLost);
                     return if may_repeat && self.callee.stage.attempts > 1 {
-                        Reply::Interrupted(text.into())
+                        ReplyFrame::Interrupted(text.into())
                     } else {
-                        Reply::Result(self.code, text.into())
+                        ReplyFrame::Result(self.code, text.into())
                     };
                 }
-                Err(_) => return Reply::error(ErrorCode::DeadlineExceeded),
+                Err(_) => return ReplyFrame::error(ErrorCode::DeadlineExceeded),
             };
             if let Some(trailers) = frame.trailers_ref() {
                 let status = trailers
                     .get(STATUS_TRAILER)
                     .and_then(|value| parse_status(value.as_bytes()));
                 self.status = status.unwrap_or(self.status);
-                return Reply::End(http::to_lines(trailers));
+                return ReplyFrame::End(http::to_lines(trailers));
             }
             self.replies
                 .send_data(frame.into_data().unwrap_or_default())
@@ -343,7 +342,7 @@ impl<'a> Call<'a> {
         if self.is_traced && !spans.is_empty() {
             let mut text = String::new();
             timing::write_spans(&mut text, &self.callee.caller.spec, spans);
-            self.replies.send(Reply::Timing(text.into())).await;
+            self.replies.send(ReplyFrame::Timing(text.into())).await;
         }
     }
 }

@@ -18,7 +18,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 /// The way in which a callee gets its requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Kind {
+pub(super) enum CalleeKind {
     Batches,
     /// A Python worker with `max_concurrency`.
     Connections,
@@ -49,11 +49,11 @@ impl Callee {
         })
     }
 
-    pub(super) fn kind(&self) -> Kind {
+    pub(super) fn kind(&self) -> CalleeKind {
         match (&self.stage.engine, self.stage.max_concurrency) {
-            (Some(_), _) => Kind::Engine,
-            (None, Some(_)) => Kind::Connections,
-            (None, None) => Kind::Batches,
+            (Some(_), _) => CalleeKind::Engine,
+            (None, Some(_)) => CalleeKind::Connections,
+            (None, None) => CalleeKind::Batches,
         }
     }
 

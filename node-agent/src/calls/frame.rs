@@ -24,7 +24,7 @@ const READ: u8 = 3;
 
 /// A frame from a worker.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Command {
+pub(crate) enum CallerFrame {
     Call(NewCall),
     Cancel,
     /// The worker has consumed this many bytes of data (4 bytes).
@@ -39,7 +39,7 @@ pub(crate) struct NewCall {
     pub(crate) request: RequestId,
     /// Maximum time until the response begins.
     pub(crate) timeout: Duration,
-    /// Whether the worker knows [`Reply::Progress`], which those of 0.3.0 do not. The code of the frame is then 1.
+    /// Whether the worker knows [`ReplyFrame::Progress`], which those of 0.3.0 do not. The code of the frame is then 1.
     pub(crate) wants_progress: bool,
     /// The headers for the callee. They have the path for an engine in [`mosec_dispatch::Fact::Path`].
     pub(crate) lines: Bytes,
@@ -65,7 +65,7 @@ pub(crate) struct InvalidFrame {
 
 /// Removes the first frame from `buffer`, and returns it with the number of its call. If the frame is incomplete, reserves
 /// space for its rest and returns `None`.
-pub(super) fn decode(buffer: &mut BytesMut) -> Result<Option<(u64, Command)>, InvalidFrame> {
+pub(super) fn decode(buffer: &mut BytesMut) -> Result<Option<(u64, CallerFrame)>, InvalidFrame> {
     let Some(mut header) = buffer.get(..HEADER_BYTES) else {
         return Ok(None);
     };
@@ -84,14 +84,14 @@ pub(super) fn decode(buffer: &mut BytesMut) -> Result<Option<(u64, Command)>, In
     buffer.advance(HEADER_BYTES);
     let mut body = buffer.split_to(size).freeze();
     let command = match kind {
-        CANCEL => Command::Cancel,
-        READ => Command::Read(body.get_u32_le()),
+        CANCEL => CallerFrame::Cancel,
+        READ => CallerFrame::Read(body.get_u32_le()),
         _ => {
             let (request, millis, lines) = (body.get_u64_le(), body.get_u32_le(), body.get_u32_le() as usize);
             if lines > body.len().min(MAX_LINES_BYTES) {
                 return Err(InvalidFrame { kind, size });
             }
-            Command::Call(NewCall {
+            CallerFrame::Call(NewCall {
                 callee: StageIndex(value),
                 request: RequestId(request),
                 timeout: Duration::from_millis(millis.into()),
@@ -106,7 +106,7 @@ pub(super) fn decode(buffer: &mut BytesMut) -> Result<Option<(u64, Command)>, In
 
 /// A frame for a worker. A call gets `Result`, or `Head`, any number of `Data`, and then `End` or an error.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Reply {
+pub(crate) enum ReplyFrame {
     /// The result of a callee with batches, or the text of an error. The value of the frame is the status of the code.
     Result(ErrorCode, Bytes),
     /// The status and the headers of an HTTP response.
@@ -122,7 +122,7 @@ pub(crate) enum Reply {
     Progress,
 }
 
-impl Reply {
+impl ReplyFrame {
     /// Returns an error with its standard text.
     pub(crate) fn error(code: ErrorCode) -> Self {
         Self::Result(code, code.text().into())
@@ -163,7 +163,7 @@ mod tests {
 
     use super::*;
 
-    impl Command {
+    impl CallerFrame {
         /// Returns the frame as a worker writes it.
         pub(crate) fn encode(&self, number: u64) -> Vec<u8> {
             let (kind, value, body) = match self {
@@ -185,11 +185,11 @@ mod tests {
         }
     }
 
-    fn commands() -> impl Strategy<Value = Command> {
+    fn commands() -> impl Strategy<Value = CallerFrame> {
         let bytes = || vec(any::<u8>(), 0..20).prop_map(Bytes::from);
         let call = (any::<(u16, u64, u32)>(), bytes(), bytes()).prop_map(
             |((callee, id, millis), lines, payload)| {
-                Command::Call(NewCall {
+                CallerFrame::Call(NewCall {
                     callee: StageIndex(callee),
                     request: RequestId(id),
                     timeout: Duration::from_millis(millis.into()),
@@ -199,7 +199,11 @@ mod tests {
                 })
             },
         );
-        prop_oneof![call, Just(Command::Cancel), any::<u32>().prop_map(Command::Read)]
+        prop_oneof![
+            call,
+            Just(CallerFrame::Cancel),
+            any::<u32>().prop_map(CallerFrame::Read)
+        ]
     }
 
     proptest! {
@@ -233,7 +237,7 @@ mod tests {
 
     #[test]
     fn the_header_keeps_its_layout() {
-        let (header, _) = Reply::Result(ErrorCode::QueueFull, "abc".into()).encode(9);
+        let (header, _) = ReplyFrame::Result(ErrorCode::QueueFull, "abc".into()).encode(9);
         assert_eq!(header, [3, 0, 0, 0, 1, 7, 0xad, 1, 9, 0, 0, 0, 0, 0, 0, 0]);
     }
 }

@@ -19,8 +19,8 @@ use tokio::net::unix::{ReadHalf, WriteHalf};
 use tokio::sync::{Semaphore, mpsc};
 
 use super::call::{Call, Replies};
-use super::callee::{Callee, Kind};
-use super::frame::{self, Command, READ_AHEAD_BYTES, Reply};
+use super::callee::{Callee, CalleeKind};
+use super::frame::{self, CallerFrame, READ_AHEAD_BYTES, ReplyFrame};
 use super::trace::CallTracer;
 use crate::config::Config;
 use crate::logs::WorkerLog;
@@ -44,7 +44,7 @@ pub(crate) struct CallsSpec {
 struct CalleeSpec {
     index: StageIndex,
     stage: String,
-    kind: Kind,
+    kind: CalleeKind,
 }
 
 /// The agent's end of the socket.
@@ -134,7 +134,7 @@ impl Caller {
     async fn run_calls(
         &self,
         mut reader: ReadHalf<'_>,
-        sender: &mpsc::Sender<(u64, Reply)>,
+        sender: &mpsc::Sender<(u64, ReplyFrame)>,
     ) -> anyhow::Result<()> {
         let mut buffer = BytesMut::new();
         let mut open: HashMap<u64, OpenCall> = HashMap::new();
@@ -158,7 +158,7 @@ impl Caller {
             let mut requests: BTreeMap<StageIndex, Vec<Request>> = BTreeMap::new();
             while let Some((number, command)) = frame::decode(&mut buffer)? {
                 match (command, open.get(&number)) {
-                    (Command::Call(new), None) => {
+                    (CallerFrame::Call(new), None) => {
                         let Some(callee) = self.callees.get(&new.callee) else {
                             anyhow::bail!("the stage with index {} is not in its `calls`", new.callee.0);
                         };
@@ -176,14 +176,14 @@ impl Caller {
                         running.push(call.map(move |_| number));
                         open.insert(number, OpenCall { abort, window });
                     }
-                    (Command::Call(_), Some(_)) => anyhow::bail!("call {number} is already open"),
-                    (Command::Cancel, Some(call)) => call.abort.abort(),
-                    (Command::Read(bytes), Some(OpenCall { window, .. })) => {
+                    (CallerFrame::Call(_), Some(_)) => anyhow::bail!("call {number} is already open"),
+                    (CallerFrame::Cancel, Some(call)) => call.abort.abort(),
+                    (CallerFrame::Read(bytes), Some(OpenCall { window, .. })) => {
                         let unread = READ_AHEAD_BYTES.saturating_sub(window.available_permits());
                         window.add_permits(unread.min(bytes as usize));
                     }
                     // The call has already ended.
-                    (Command::Cancel | Command::Read(_), None) => {}
+                    (CallerFrame::Cancel | CallerFrame::Read(_), None) => {}
                 }
             }
             for (stage, requests) in requests {
@@ -203,7 +203,10 @@ impl Caller {
     }
 }
 
-async fn write_replies(mut replies: mpsc::Receiver<(u64, Reply)>, writer: WriteHalf<'_>) -> io::Result<()> {
+async fn write_replies(
+    mut replies: mpsc::Receiver<(u64, ReplyFrame)>,
+    writer: WriteHalf<'_>,
+) -> io::Result<()> {
     let mut writer = BufWriter::with_capacity(BUFFER_BYTES, writer);
     let mut ready = Vec::new();
     while replies.recv_many(&mut ready, MAX_WAITING_REPLIES).await > 0 {

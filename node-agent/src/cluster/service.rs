@@ -14,7 +14,7 @@ use mosec_api::{
 };
 use mosec_dispatch::{DispatchMetrics, Links, Registry};
 use mosec_files::temp::LockedDir;
-use mosec_link::transport::{ListenerConfig, QuicConnector, QuicListener, ResetSecret, Settings};
+use mosec_link::transport::{LinkSettings, ListenerConfig, QuicConnector, QuicListener, ResetSecret};
 use mosec_provision::code::{CodeStore, FetchBundle};
 use mosec_provision::isolation::Isolation;
 use mosec_provision::model_files::{ModelStore, ModelStoreConfig};
@@ -44,7 +44,7 @@ use crate::upstream::server::serve_link;
 const MAX_LOG_REQUESTS: usize = 64;
 
 /// Options of a node agent in a cluster.
-pub struct Options {
+pub struct AgentOptions {
     pub config: Config,
     pub host_resources: HostResources,
     /// Addresses of the members of the control plane, as `host:port`.
@@ -84,11 +84,11 @@ pub struct Service {
 impl Service {
     /// Creates an agent that accepts links, but is not registered with the control plane yet.
     #[inline(never)] // compiles the future once, with the options of this crate (ADR 30)
-    pub fn build(options: Options) -> BoxFuture<'static, anyhow::Result<Self>> {
+    pub fn build(options: AgentOptions) -> BoxFuture<'static, anyhow::Result<Self>> {
         Box::pin(Self::assemble(options))
     }
 
-    async fn assemble(options: Options) -> anyhow::Result<Self> {
+    async fn assemble(options: AgentOptions) -> anyhow::Result<Self> {
         // Shared memory has a name only for some microseconds. If a process is killed during this time, the memory remains.
         match mosec_shm_ring::remove_stale_segments(&options.config.arena.shm.prefix) {
             Ok(0) => {}
@@ -128,7 +128,7 @@ impl Service {
             labels: options.labels,
             capacity: options.capacity,
         };
-        let connector = QuicConnector::new(&options.identity, Settings::default())?;
+        let connector = QuicConnector::new(&options.identity, LinkSettings::default())?;
         let links = Links::new(Arc::new(connector), registry.clone());
         let config = ClientConfig::live(options.control_plane, Some(options.identity.clone()));
         let control = ControlClient::new(config).context("invalid control-plane addresses")?;

@@ -36,7 +36,7 @@ const MAX_ERROR_CHARS: usize = 48;
 
 /// An entry in the driver's list of GPUs.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Found {
+pub(super) struct ListedGpu {
     pub(super) uuid: Option<String>,
     pub(super) gpu: Result<Gpu, Fault>,
     pub(super) reading: GpuReading,
@@ -73,7 +73,7 @@ impl From<NvmlError> for Fault {
 }
 
 /// Returns all GPUs in the driver's order. An error of one GPU only affects its own entry.
-pub(super) fn scan(nvml: &Nvml) -> Result<Vec<Found>, NvmlError> {
+pub(super) fn scan(nvml: &Nvml) -> Result<Vec<ListedGpu>, NvmlError> {
     let read = |index| {
         let mut reading = GpuReading::default();
         let identified = nvml
@@ -83,7 +83,7 @@ pub(super) fn scan(nvml: &Nvml) -> Result<Vec<Found>, NvmlError> {
             Ok((uuid, device)) => (Some(uuid), examine(&device, &mut reading)),
             Err(error) => (None, Err(error.into())),
         };
-        Found { uuid, gpu, reading }
+        ListedGpu { uuid, gpu, reading }
     };
     let read_all = |count| (0..count).map(read).collect::<Vec<_>>();
     let count = nvml.device_count()?;
@@ -138,7 +138,7 @@ fn optional<T>(result: Result<T, NvmlError>) -> Result<Option<T>, Fault> {
 /// Returns CUDA's number for the GPU at `index`, with `CUDA_DEVICE_ORDER=PCI_BUS_ID`.
 ///
 /// `None` if it may differ from the index, because CUDA leaves out GPUs that it cannot open, and counts differently with MIG.
-pub(super) fn ordinal(found: &[Found], index: usize) -> Option<usize> {
+pub(super) fn ordinal(found: &[ListedGpu], index: usize) -> Option<usize> {
     let has_mig = found.iter().any(|one| one.gpu == Err(Fault::Mig));
     (!has_mig && found.iter().take(index).all(|one| one.gpu.is_ok())).then_some(index)
 }

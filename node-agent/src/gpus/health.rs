@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::Device;
-use super::driver::{self, Fault, Found};
+use super::driver::{self, Fault, ListedGpu};
 
 /// Time for which an unclear error must last, because a loss kills the replicas of the GPU.
 const DOUBT_TIME: Duration = Duration::from_secs(5);
@@ -12,26 +12,26 @@ const RECOVERY_TIME: Duration = Duration::from_secs(10);
 
 /// The history of one GPU.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Health {
+pub(super) struct GpuHistory {
     /// Time since which the driver contradicts [`Device::is_usable`].
     differs_since: Option<Instant>,
 }
 
-impl Health {
+impl GpuHistory {
     /// Updates a device from the driver's list. Leaves it unchanged if it is declared or belongs to others.
-    pub(super) fn update(&mut self, device: &mut Device, scan: &Result<Vec<Found>, Fault>, now: Instant) {
+    pub(super) fn update(&mut self, device: &mut Device, scan: &Result<Vec<ListedGpu>, Fault>, now: Instant) {
         let Some(last_index) = device.index.filter(|_| device.is_own() && !device.id.is_empty()) else {
             return;
         };
         device.ordinal = None;
         let observed = scan.as_ref().map_err(Fault::clone).and_then(|found| {
-            let has_uuid = |(_, one): &(usize, &Found)| one.uuid.as_ref() == Some(&device.id);
+            let has_uuid = |(_, one): &(usize, &ListedGpu)| one.uuid.as_ref() == Some(&device.id);
             if let Some((index, one)) = found.iter().enumerate().find(has_uuid) {
                 (device.index, device.ordinal) = (Some(index), driver::ordinal(found, index));
                 return one.gpu.clone();
             }
             match found.get(last_index) {
-                Some(Found {
+                Some(ListedGpu {
                     uuid: None,
                     gpu: Err(fault),
                     ..

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use prometheus::{Gauge, Opts};
 
 use super::Device;
-use super::driver::{Fault, Found, GpuReading, READ_INTERVAL};
+use super::driver::{Fault, GpuReading, ListedGpu, READ_INTERVAL};
 
 /// Time without a new reading after which the metrics are removed, because the driver hangs. Slow readings take less time.
 const MAX_READING_AGE: Duration = READ_INTERVAL.saturating_mul(10);
@@ -71,7 +71,7 @@ impl GpuMetrics {
     }
 
     /// Sets the metrics of the node's own GPUs from the driver's list.
-    pub(super) fn update(&self, devices: &[Device], found: &[Found], now: Instant) {
+    pub(super) fn update(&self, devices: &[Device], found: &[ListedGpu], now: Instant) {
         let mut latest = Vec::new();
         for (number, device) in devices.iter().enumerate().filter(|(_, device)| device.is_own()) {
             let entry = match device.id.parse::<usize>() {

@@ -24,7 +24,7 @@ pub(crate) use self::metrics::GpuMetrics;
 pub(crate) use self::monitor::start_monitor;
 pub use self::naming::worker_variables;
 pub(crate) use self::naming::{DEVICE_ORDER, devices_of_worker};
-use self::visible::Limits;
+use self::visible::VisibilityVariables;
 
 /// A GPU of this host. Its position in the list of a node is its number, and does not change while the agent runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,7 +69,7 @@ pub fn detect_devices() -> Vec<Device> {
             return Vec::new();
         }
     };
-    let (mut devices, warnings) = visible::select(&found, &Limits::of_process());
+    let (mut devices, warnings) = visible::select(&found, &VisibilityVariables::of_process());
     devices.truncate(MAX_GPUS);
     for warning in warnings {
         tracing::warn!("{warning}");
@@ -96,7 +96,7 @@ fn log_missing_driver(error: &NvmlError) {
 
 /// Returns the GPUs that `CUDA_VISIBLE_DEVICES` lists, without asking the driver. `None` if it is not set.
 pub fn listed_devices() -> Option<Vec<Device>> {
-    let ids = visible::entries(&Limits::of_process().cuda?);
+    let ids = visible::entries(&VisibilityVariables::of_process().cuda?);
     Some(
         ids.into_iter()
             .map(|id| Device::declared(id, Ok(Gpu::default())))
@@ -124,7 +124,7 @@ pub(crate) fn declared_devices(gpus: Vec<Gpu>) -> Vec<Device> {
             "--gpu {model}:{memory} has a memory of {memory} bytes: add a unit, as in {model}:{memory}GiB"
         );
     }
-    let devices = visible::declare(gpus, Limits::of_process().cuda.as_deref());
+    let devices = visible::declare(gpus, VisibilityVariables::of_process().cuda.as_deref());
     let excess = devices.iter().filter(|device| !device.is_usable()).count();
     if excess > 0 {
         tracing::warn!(

@@ -7,7 +7,7 @@ use nvml_wrapper::Nvml;
 use tokio::sync::watch;
 
 use super::driver::{self, Fault, READ_INTERVAL};
-use super::health::Health;
+use super::health::GpuHistory;
 use super::{Device, GpuMetrics};
 
 /// Keeps the monitor running until it is dropped.
@@ -39,7 +39,7 @@ pub(crate) fn start_monitor(
 
 fn run(published: &watch::Sender<Vec<Device>>, metrics: &GpuMetrics, stopped: &mpsc::Receiver<()>) {
     let mut devices = published.borrow().clone();
-    let mut healths = vec![Health::default(); devices.len()];
+    let mut healths = vec![GpuHistory::default(); devices.len()];
     let mut nvml = Nvml::init();
     // Declared GPUs may have no driver.
     if nvml.is_err() && devices.iter().all(|device| device.index.is_none()) {

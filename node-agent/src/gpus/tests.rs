@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 use mosec_telemetry::{MetricsRegistry, render};
 
-use super::driver::{Found, GpuReading};
-use super::health::Health;
+use super::driver::{GpuReading, ListedGpu};
+use super::health::GpuHistory;
 use super::*;
 
 /// Returns the list of a driver, with a letter for each GPU. The UUID of the GPU at position 2 is `GPU-c2`.
 ///
 /// `h` is healthy, `s` healthy and of another model, `l` lost, `?` unreadable, `f` forbidden, `m` in MIG mode, and `-`
 /// missing from the list.
-fn host(letters: &str) -> Vec<Found> {
+fn host(letters: &str) -> Vec<ListedGpu> {
     let found = |(index, letter): (usize, char)| {
         let gpu = match letter {
             'l' => Err(Fault::Lost("lost")),
@@ -25,7 +25,7 @@ fn host(letters: &str) -> Vec<Found> {
                 memory: 1,
             }),
         };
-        Found {
+        ListedGpu {
             uuid: "hsm".contains(letter).then(|| format!("GPU-c{index}")),
             reading: GpuReading {
                 power_watts: gpu.is_ok().then_some(index as f64),
@@ -46,7 +46,7 @@ fn select(letters: &str, cuda: Option<&str>, container: Option<&str>) -> (Vec<De
     let (cuda, container) = (cuda.map(str::to_owned), container.map(str::to_owned));
     visible::select(
         &host(letters),
-        &Limits {
+        &VisibilityVariables {
             cuda,
             container,
             has_bus_order: false,
@@ -180,7 +180,7 @@ fn engines_get_numbers_only_if_cuda_counts_like_the_driver() {
 #[test]
 fn a_clear_loss_counts_at_once_and_other_changes_must_last() {
     let (mut devices, _) = select("hhhh", Some("0,1,2"), None);
-    let mut healths = vec![Health::default(); devices.len()];
+    let mut healths = vec![GpuHistory::default(); devices.len()];
     let start = Instant::now();
     for (second, letters, expected) in [
         (0, "h?hh", "012"),

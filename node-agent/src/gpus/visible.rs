@@ -13,14 +13,14 @@ use mosec_types::Gpu;
 use mosec_types::resources::VISIBLE_DEVICES;
 
 use super::Device;
-use super::driver::{self, Fault, Found};
+use super::driver::{self, Fault, ListedGpu};
 use super::naming::{BUS_ORDER, DEVICE_ORDER};
 
 const CONTAINER_DEVICES: &str = "NVIDIA_VISIBLE_DEVICES";
 
 /// The variables that limit the GPUs of a process.
 #[derive(Debug, Default)]
-pub(super) struct Limits {
+pub(super) struct VisibilityVariables {
     /// `CUDA_VISIBLE_DEVICES`.
     pub(super) cuda: Option<String>,
     /// `NVIDIA_VISIBLE_DEVICES`.
@@ -29,7 +29,7 @@ pub(super) struct Limits {
     pub(super) has_bus_order: bool,
 }
 
-impl Limits {
+impl VisibilityVariables {
     pub(super) fn of_process() -> Self {
         let read = |name| std::env::var_os(name).map(|value| value.to_string_lossy().into_owned());
         Self {
@@ -41,8 +41,8 @@ impl Limits {
 }
 
 /// Returns a device for each GPU of the driver, and warnings about the variables.
-pub(super) fn select(found: &[Found], limits: &Limits) -> (Vec<Device>, Vec<String>) {
-    let device = |(index, one): (usize, &Found)| Device {
+pub(super) fn select(found: &[ListedGpu], limits: &VisibilityVariables) -> (Vec<Device>, Vec<String>) {
+    let device = |(index, one): (usize, &ListedGpu)| Device {
         id: one.uuid.clone().unwrap_or_default(),
         index: Some(index),
         ordinal: driver::ordinal(found, index),
@@ -91,11 +91,11 @@ pub(super) fn select(found: &[Found], limits: &Limits) -> (Vec<Device>, Vec<Stri
 }
 
 /// Returns the indices of the GPUs in a list, and the invalid entry that ends it.
-fn resolve<'a>(list: &'a str, permitted: &[(usize, &Found)]) -> (Vec<usize>, Option<&'a str>) {
+fn resolve<'a>(list: &'a str, permitted: &[(usize, &ListedGpu)]) -> (Vec<usize>, Option<&'a str>) {
     let mut listed = Vec::new();
     for entry in list.split(',').map(str::trim) {
         let gpu = if entry.starts_with("GPU-") {
-            let has_uuid = |one: &Found| one.uuid.as_ref().is_some_and(|uuid| uuid.starts_with(entry));
+            let has_uuid = |one: &ListedGpu| one.uuid.as_ref().is_some_and(|uuid| uuid.starts_with(entry));
             let mut matching = permitted.iter().filter(|(_, one)| has_uuid(one));
             match (matching.next(), matching.next()) {
                 // The UUID of a lost GPU cannot be read. Its entry must not hide the later ones.

@@ -123,13 +123,13 @@ pub(crate) fn private_bytes(pid: u32) -> u64 {
 /// Metrics of the resources that each worker uses.
 pub(crate) struct UsageMetrics {
     /// Labels of the workers that have metrics.
-    known: Mutex<BTreeSet<Labels>>,
+    known: Mutex<BTreeSet<WorkerLabels>>,
     memory_bytes: Gauges,
     cpu_seconds: LabeledMetric<Counter>,
 }
 
 /// Pipeline, stage, and the worker's number in the stage.
-pub(crate) type Labels = [String; 3];
+pub(crate) type WorkerLabels = [String; 3];
 
 impl UsageMetrics {
     pub(crate) fn new(registry: &MetricsRegistry) -> prometheus::Result<Self> {
@@ -150,9 +150,9 @@ impl UsageMetrics {
     }
 
     /// Sets the metrics of the workers that run, and removes those of others.
-    pub(crate) fn set(&self, workers: impl Iterator<Item = (Labels, Measured)>) {
+    pub(crate) fn set(&self, workers: impl Iterator<Item = (WorkerLabels, Measured)>) {
         // Two revisions of a pipeline may have workers with the same number.
-        let mut sums: HashMap<Labels, (u64, f64)> = HashMap::new();
+        let mut sums: HashMap<WorkerLabels, (u64, f64)> = HashMap::new();
         for (labels, measured) in workers {
             let (memory, cpu) = sums.entry(labels).or_default();
             *memory += measured.usage.memory_bytes;

@@ -5,10 +5,10 @@
 //! plane that has requested them ([`publisher`]). The tasks share a [`store`], in which writers never wait for readers.
 
 mod line;
-mod origin;
 mod publisher;
 mod store;
 mod tail;
+mod worker_names;
 
 use std::io::IsTerminal as _;
 use std::sync::Arc;
@@ -26,12 +26,12 @@ use tokio::task::JoinSet;
 use tokio_util::io::InspectReader;
 
 use self::line::{LineSplitter, LogLine};
-use self::origin::{Origin, Style};
 pub(crate) use self::publisher::publish_logs;
+pub(crate) use self::store::LogKey;
 pub use self::store::LogLimits;
-pub(crate) use self::store::ReplicaKey;
 use self::store::{LogReader, LogStore};
 use self::tail::Tail;
+use self::worker_names::{Style, WorkerNames};
 
 /// Maximum size of one read from a pipe. A pipe can contain 64 KiB.
 const READ_BYTES: usize = 8 * 1024;
@@ -48,9 +48,9 @@ impl<T: AsyncRead + Unpin + Send + 'static> Pipe for T {}
 
 /// The logs of all workers on this node. Clones share them.
 #[derive(Clone)]
-pub(crate) struct WorkerLogs(Arc<Inner>);
+pub(crate) struct WorkerLogs(Arc<LogsState>);
 
-struct Inner {
+struct LogsState {
     store: Mutex<LogStore>,
     /// Notifies readers of new lines.
     changes: watch::Sender<()>,
@@ -63,7 +63,7 @@ struct Inner {
 
 impl WorkerLogs {
     pub(crate) fn new(limits: LogLimits) -> Self {
-        Self(Arc::new(Inner {
+        Self(Arc::new(LogsState {
             store: Mutex::new(LogStore::new(limits)),
             changes: watch::Sender::new(()),
             stdout: tokio::sync::Mutex::new(tokio::io::stdout()),
@@ -76,7 +76,7 @@ impl WorkerLogs {
     /// limited time.
     pub(crate) fn open(
         &self,
-        replica: ReplicaKey,
+        replica: LogKey,
         pipeline: &PipelineName,
         stage: &str,
         node: &NodeId,
@@ -86,7 +86,7 @@ impl WorkerLogs {
         WorkerLog {
             logs: self.clone(),
             replica,
-            origin: Arc::new(Origin::new(replica, pipeline, stage, node)),
+            origin: Arc::new(WorkerNames::new(replica, pipeline, stage, node)),
         }
     }
 
@@ -100,7 +100,7 @@ impl WorkerLogs {
         self.0.store.lock().bytes()
     }
 
-    fn push(&self, replica: ReplicaKey, stream: OutputStream, text: Box<str>, cut_bytes: u32) {
+    fn push(&self, replica: LogKey, stream: OutputStream, text: Box<str>, cut_bytes: u32) {
         let line = LogLine {
             at_unix_ms: now_unix_ms(),
             stream,
@@ -119,8 +119,8 @@ impl WorkerLogs {
 /// The log of one replica. It continues when the worker process restarts.
 pub(crate) struct WorkerLog {
     logs: WorkerLogs,
-    replica: ReplicaKey,
-    origin: Arc<Origin>,
+    replica: LogKey,
+    origin: Arc<WorkerNames>,
 }
 
 impl WorkerLog {
@@ -193,8 +193,8 @@ impl WorkerLogs {
     /// isolated process gets a hint, because the agent sees errors of `forward` and of engines only here.
     async fn read_pipe(
         &self,
-        replica: ReplicaKey,
-        origin: &Origin,
+        replica: LogKey,
+        origin: &WorkerNames,
         stream: OutputStream,
         mut pipe: impl AsyncRead + Unpin,
         agent_output: &tokio::sync::Mutex<impl AsyncWrite + Unpin>,

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::WorkerLogs;
-use super::store::{LogReader, ReplicaKey};
+use super::store::{LogKey, LogReader};
 
 /// Maximum number of simultaneous streams. This is twice the limit of a leader, because streams of the previous leader may
 /// still exist.
@@ -91,7 +91,7 @@ impl AgentRun {
     }
 
     /// Returns the replica and the number of the next line, or `None` if the position belongs to another run.
-    fn parse_position(&self, position: &proto::LogsPosition) -> Option<(ReplicaKey, u64)> {
+    fn parse_position(&self, position: &proto::LogsPosition) -> Option<(LogKey, u64)> {
         let key = StageKey {
             revision: Revision(position.revision),
             stage: StageIndex(u16::try_from(position.stage).ok()?),

@@ -6,7 +6,7 @@ use tokio::process::Command;
 
 use super::*;
 
-fn replica() -> ReplicaKey {
+fn replica() -> LogKey {
     (crate::tests::key(1, 0), ReplicaId(1))
 }
 

@@ -32,7 +32,7 @@ const MIN_FAILURES_AMONG_BAD_JOBS: u32 = 15;
 pub(crate) struct Repeat {
     /// All runs of a job have this ID.
     pub(crate) job: RequestId,
-    /// As in [`Origin::is_likely_bad`](mosec_dispatch::Origin::is_likely_bad).
+    /// As in [`Origin::is_likely_bad`](mosec_dispatch::QueueClass::is_likely_bad).
     pub(crate) is_likely_bad: bool,
 }
 

@@ -1,8 +1,8 @@
-//! Hot path. The running requests of a stage with calls. Their calls inherit their origin, and their time for a backlog.
+//! Hot path. The running requests of a stage with calls. Their calls inherit their class, and their time for a backlog.
 
 use std::collections::HashMap;
 
-use mosec_dispatch::{Origin, Request};
+use mosec_dispatch::{QueueClass, Request};
 use mosec_types::{PipelineSpec, RequestId, StageIndex};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 pub(crate) struct Callers(Mutex<HashMap<RequestId, Running>>);
 
 struct Running {
-    origin: Origin,
+    class: QueueClass,
     /// `None` for a WebSocket. Each of its calls is new work, and its age says nothing about the client's patience.
     began: Option<Instant>,
     backlog_end: Option<Instant>,
@@ -32,7 +32,7 @@ impl Callers {
         began: Option<Instant>,
     ) -> CallerGuard<'_> {
         let new = Running {
-            origin: request.origin,
+            class: request.class,
             began,
             backlog_end: backlog_end(request, spec),
             called: Vec::new(),
@@ -42,7 +42,7 @@ impl Callers {
         let running = all.entry(request.id).or_insert(new);
         running.guards += 1;
         // The repeat of a job may arrive before the connection of its failed run has closed.
-        running.origin.is_repeat |= request.origin.is_repeat;
+        running.class.is_repeat |= request.class.is_repeat;
         CallerGuard(self, request.id)
     }
 
@@ -51,24 +51,24 @@ impl Callers {
         self.0.lock().get(&id)?.backlog_end
     }
 
-    /// Records a call, and returns its origin. A call that outlives its request counts as that of a new client.
+    /// Records a call, and returns its class. A call that outlives its request counts as that of a new client.
     pub(crate) fn record_call(
         &self,
         id: RequestId,
         caller: StageIndex,
         callee: StageIndex,
         now: Instant,
-    ) -> Origin {
+    ) -> QueueClass {
         let mut all = self.0.lock();
         let Some(running) = all.get_mut(&id) else {
-            return Origin::default().of_call(caller, now, false);
+            return QueueClass::default().of_call(caller, now, false);
         };
         let is_follow_up = running.called.contains(&callee);
         if !is_follow_up && running.began.is_some() {
             running.called.push(callee);
         }
         running
-            .origin
+            .class
             .of_call(caller, running.began.unwrap_or(now), is_follow_up)
     }
 }
@@ -78,9 +78,9 @@ fn backlog_end(request: &Request, spec: &PipelineSpec) -> Option<Instant> {
     spec.idle_timeout?;
     let timeout = match spec.route(request.route) {
         // A job has a time limit of its own.
-        Some(_) if request.origin.is_job => return None,
+        Some(_) if request.class.is_job => return None,
         Some(route) => spec.timeout_of(route),
-        None => spec.stage(request.origin.call?.caller)?.timeout,
+        None => spec.stage(request.class.call?.caller)?.timeout,
     };
     // A request that has had a tunnel before has no real deadline.
     let latest = Instant::now() + spec.start_wait_limit() + timeout;

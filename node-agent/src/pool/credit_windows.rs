@@ -45,10 +45,10 @@ impl Upstream {
 
 /// The windows of this node. Clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct Windows(Arc<watch::Sender<State>>);
+pub(crate) struct Windows(Arc<watch::Sender<WindowsState>>);
 
 #[derive(Default)]
-struct State {
+struct WindowsState {
     stages: BTreeMap<StageKey, StageWindow>,
     /// Number of connected upstreams, by [`Upstream`].
     upstreams: [usize; 3],
@@ -83,7 +83,7 @@ pub(crate) struct UpstreamWindows {
     upstream: Upstream,
     /// As in [`BatchOwner::link`](mosec_dispatch::BatchOwner::link).
     link: Option<usize>,
-    changes: watch::Receiver<State>,
+    changes: watch::Receiver<WindowsState>,
     reported: BTreeMap<StageKey, Window>,
     /// The last known [`StageWindow::invitations`].
     invitations: BTreeMap<StageKey, u64>,
@@ -198,7 +198,7 @@ impl Windows {
     }
 }
 
-impl State {
+impl WindowsState {
     /// Returns whether a stage has a number of upstreams for which parts are useful.
     fn offers_parts(&self, key: StageKey, stage: StageWindow) -> bool {
         // This process sends to the stage only if it runs another stage of the revision.

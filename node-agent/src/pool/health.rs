@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::worker::Worker;
-use super::{Pool, State};
+use super::{Pool, PoolState};
 use crate::outliers::{Access, Attempt, Outliers, QueueLimits, Repeat};
 use crate::status::StatusBoard;
 
@@ -21,14 +21,14 @@ pub(super) const TRIAL_WEIGHT: u32 = 4096;
 
 /// No other lock is taken while one of these is held.
 #[derive(Default)]
-pub(super) struct Health {
+pub(super) struct PoolHealth {
     pub(super) outliers: Mutex<Outliers>,
     excused: Mutex<VecDeque<RequestId>>,
     needs_review: Notify,
     needs_report: Notify,
 }
 
-impl Health {
+impl PoolHealth {
     pub(super) fn new(has_homes: bool) -> Self {
         Self {
             outliers: Mutex::new(Outliers::new(has_homes)),
@@ -61,7 +61,7 @@ impl Pool {
 
     /// Closes a worker for a moment if it should leave the repeat of a job to another. Returns whether it is closed.
     #[cold]
-    pub(super) fn divert_repeat(&self, worker: &Worker, repeat: Repeat, state: &State) -> bool {
+    pub(super) fn divert_repeat(&self, worker: &Worker, repeat: Repeat, state: &PoolState) -> bool {
         let is_diverted = self
             .health
             .outliers
@@ -73,7 +73,7 @@ impl Pool {
         worker.access() == Access::Closed
     }
 
-    pub(super) fn begin_trial(&self, replica: ReplicaId, state: &State) {
+    pub(super) fn begin_trial(&self, replica: ReplicaId, state: &PoolState) {
         self.health.outliers.lock().set_trial(replica, true);
         self.apply_reviews(state);
     }
@@ -122,14 +122,14 @@ impl Pool {
         loop {
             let (due, is_closed) = {
                 let state = self.state.lock();
-                if self.patience.is_some() && state.awaits_trial() {
+                if self.affinity.is_some() && state.awaits_trial() {
                     // The worker may have had a batch when its trial became due.
                     self.publish_window_of(&state);
                 }
                 (self.apply_reviews(&state), state.is_closed())
             };
             if is_closed {
-                self.return_queue_if(State::is_closed);
+                self.return_queue_if(PoolState::is_closed);
             }
             self.update_suspects();
             let notified = async {
@@ -146,7 +146,7 @@ impl Pool {
     }
 
     /// Sets the access of each ready worker. Returns when the next rest ends.
-    pub(super) fn apply_reviews(&self, state: &State) -> Option<Instant> {
+    pub(super) fn apply_reviews(&self, state: &PoolState) -> Option<Instant> {
         let ready = Vec::from_iter(state.ready.iter().map(|it| (it.replica, it.parallel_batches())));
         let mut outliers = self.health.outliers.lock();
         let reviews = outliers.review(&ready, Instant::now());
@@ -181,7 +181,7 @@ impl Pool {
     }
 }
 
-impl State {
+impl PoolState {
     /// Returns whether the next request of the node would start at once, as a trial.
     pub(super) fn awaits_trial(&self) -> bool {
         let mut open = self.open_workers().peekable();

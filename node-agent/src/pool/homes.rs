@@ -1,16 +1,40 @@
 //! Hot path. Gives each worker of a stage with `affinity` the requests that wait for it (ADR 89).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use mosec_dispatch::affinity::Candidate;
-use mosec_dispatch::queue::Place;
+use mosec_dispatch::queue::QueuePosition;
 use mosec_shm_ring::now_micros;
 use tokio::time::Instant;
 
-use super::State;
 use super::worker::Worker;
 use super::worker::batch::QueuedRequest;
+use super::{Pool, PoolState};
 use crate::outliers::Access;
+
+/// The settings of a pool whose workers have `affinity`.
+#[derive(Clone, Copy)]
+pub(super) struct AffinityPolicy {
+    /// The time for which a slow worker keeps its keys and batches, because it may load a model.
+    grace_period: Duration,
+}
+
+impl AffinityPolicy {
+    /// Half of the shortest timeout leaves as much for a load elsewhere.
+    pub(super) fn new(shortest_timeout: Duration) -> Self {
+        Self {
+            grace_period: shortest_timeout / 2,
+        }
+    }
+}
+
+impl Pool {
+    /// Returns the time for which a slow worker keeps its batches in any case.
+    pub(super) fn grace_period(&self) -> Duration {
+        self.affinity.map_or(Duration::ZERO, |policy| policy.grace_period)
+    }
+}
 
 impl Worker {
     /// Returns its name in the queue.
@@ -19,7 +43,7 @@ impl Worker {
     }
 }
 
-impl State {
+impl PoolState {
     /// Returns the workers for which requests may wait: those that are neither in quarantine nor stuck.
     fn homes(&self) -> Vec<Arc<Worker>> {
         let homes = self
@@ -56,7 +80,7 @@ impl State {
     pub(super) fn plan_by_affinity(
         &mut self,
         batch_size: usize,
-    ) -> Option<((Place, &QueuedRequest), Arc<Worker>)> {
+    ) -> Option<((QueuePosition, &QueuedRequest), Arc<Worker>)> {
         let homes = self.homes();
         self.queue
             .retain_homes(|home| homes.iter().any(|it| it.home() == home));

@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use mosec_dispatch::batch::Limits;
+use mosec_dispatch::batch::BatchLimits;
 use mosec_dispatch::queue::Queue;
 use mosec_dispatch::retry::RetryPolicy;
 use mosec_dispatch::sharing::Sharing;
@@ -56,16 +56,15 @@ pub(crate) struct Pool {
     /// Next stages for which this stage waits if their queue is full.
     awaited_stages: BTreeSet<StageIndex>,
     pub(crate) metrics: PoolMetrics,
-    limits: Limits,
-    /// Set for workers with `affinity`: the time for which a slow one keeps its keys and batches, because it may load a
-    /// model. Half of the shortest timeout leaves as much for a load elsewhere.
-    patience: Option<Duration>,
+    limits: BatchLimits,
+    /// Set for workers with `affinity`.
+    affinity: Option<homes::AffinityPolicy>,
     retry_policy: RetryPolicy,
     windows: Windows,
     places: places::SharedPlaces,
     pub(crate) callers: callers::Callers,
     /// `None` if the workers get single requests.
-    parts: Option<parts::Parts>,
+    parts: Option<parts::PoolOffer>,
     /// `None` without jobs, or with connections. No lock is taken while this one is held.
     sharing: Option<Mutex<Sharing>>,
     /// Duration of the longest warm-up batch of the latest process. The first successful batch ends the warm-up. `None` if it
@@ -75,13 +74,13 @@ pub(crate) struct Pool {
     measurements: Option<Mutex<load::Measurements>>,
     /// No other lock is taken while this one is held.
     recent: Mutex<StageMeter>,
-    health: health::Health,
-    state: Mutex<State>,
+    health: health::PoolHealth,
+    state: Mutex<PoolState>,
     this: Weak<Pool>,
 }
 
 #[derive(Default)]
-struct State {
+struct PoolState {
     /// Workers that accept batches, in the order in which they got their last ones.
     ready: Vec<Arc<Worker>>,
     /// Workers that accept only the requests of their [`sessions`].
@@ -121,7 +120,7 @@ impl Pool {
     ) -> Option<Arc<Self>> {
         let stage = spec.stage(key.stage)?;
         let retry_policy = RetryPolicy::of(spec, key.stage)?;
-        let parts = parts::Parts::of(stage, &retry_policy);
+        let parts = parts::PoolOffer::of(stage, &retry_policy);
         let is_shared = stage.max_concurrency.is_none() && spec.job_stages().contains(&key.stage);
         let routes = (0..)
             .zip(&spec.routes)
@@ -136,8 +135,12 @@ impl Pool {
             registry: registry.clone(),
             awaited_stages: awaited_stages(spec, key.stage),
             metrics: metrics.pool(spec.name.as_str(), &stage.name, stage.max_batch_size > 1),
-            limits: Limits::of(stage),
-            patience: stage.affinity.as_ref().and(timeout).map(|it| it / 2),
+            limits: BatchLimits::of(stage),
+            affinity: stage
+                .affinity
+                .as_ref()
+                .and(timeout)
+                .map(homes::AffinityPolicy::new),
             windows: windows.clone(),
             places: places::SharedPlaces::new(stage.max_batch_size as usize),
             callers: Default::default(),
@@ -147,7 +150,7 @@ impl Pool {
             warm_up: Mutex::default(),
             measurements: spec.scales().then(Mutex::default),
             recent: Mutex::default(),
-            health: health::Health::new(stage.affinity.is_some()),
+            health: health::PoolHealth::new(stage.affinity.is_some()),
             state: Mutex::default(),
             this: this.clone(),
         }))
@@ -205,7 +208,7 @@ impl Pool {
     }
 
     /// The caller holds the lock, so that the latest state is reported last.
-    fn publish_window_of(&self, state: &State) {
+    fn publish_window_of(&self, state: &PoolState) {
         let ready = u32::try_from(state.ready.len()).unwrap_or(u32::MAX);
         // A worker with connections starts each request at once, as an idle replica would.
         let replicas = |worker: &Arc<Worker>| {
@@ -230,7 +233,7 @@ impl Pool {
             replicas: replicas.max(opens_soon.into()),
             limit: state.open_workers().map(limit).sum(),
         };
-        if self.patience.is_some() {
+        if self.affinity.is_some() {
             let workers = state.open_workers().filter(|it| it.depth() > 0).count();
             window.limit += credit::for_affinity(workers, self.limits.max_requests > 1);
             // Otherwise, the few tenants of this node would get all trials, and a quiet one nothing else.

@@ -4,26 +4,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mosec_dispatch::batch::Decision;
+use mosec_dispatch::batch::BatchDecision;
 use mosec_dispatch::retry::{FailureCause, RetryPolicy};
-use mosec_dispatch::{BatchMetrics, Offer, Part, parts};
+use mosec_dispatch::{BatchMetrics, Offer, PartialBatch, parts};
 use mosec_types::{Span, SpanKind, StageSpec};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::retries::return_to_owners;
 use super::worker::batch::{HeldPart, QueuedRequest};
-use super::{Pool, State};
+use super::{Pool, PoolState};
 
 /// The offer of a pool. Its fields change only while the pool's state is locked.
 #[derive(Default)]
-pub(super) struct Parts {
+pub(super) struct PoolOffer {
     /// Whether a returnable part has arrived. Until then, the offer stays open, which saves three windows for each batch.
     has_other_nodes: AtomicBool,
     published: Mutex<Option<Offer>>,
 }
 
-impl Parts {
+impl PoolOffer {
     pub(super) fn of(stage: &StageSpec, retries: &RetryPolicy) -> Option<Self> {
         parts::applies_to(stage, retries).then(Self::default)
     }
@@ -41,7 +41,7 @@ pub(super) struct Collecting {
 
 impl Pool {
     /// Returns the offer for the window that is published now.
-    pub(super) fn next_offer(&self, state: &State) -> Option<Offer> {
+    pub(super) fn next_offer(&self, state: &PoolState) -> Option<Offer> {
         let parts = self.parts.as_ref()?;
         let has_other_nodes = parts.has_other_nodes.load(Ordering::Relaxed);
         let offer = if has_other_nodes && !self.shares_places() {
@@ -57,7 +57,7 @@ impl Pool {
     }
 
     /// Returns `None` if the stage has no use for parts.
-    pub(super) fn accept_part(&self, part: Part, state: &mut State) -> Option<HeldPart> {
+    pub(super) fn accept_part(&self, part: PartialBatch, state: &mut PoolState) -> Option<HeldPart> {
         let is_returnable = part.is_returnable;
         self.parts
             .as_ref()?
@@ -76,20 +76,20 @@ impl Pool {
     }
 
     /// Returns whether the queue waits for more requests or for an idle worker.
-    pub(super) fn holds_parts(self: &Arc<Self>, state: &mut State) -> bool {
+    pub(super) fn holds_parts(self: &Arc<Self>, state: &mut PoolState) -> bool {
         let (now, has_idle_worker) = (Instant::now(), state.has_idle_worker());
         let dues = state.queue.iter().map(|queued| queued.part.map(|part| part.due));
         let decision = parts::decide_batch(state.queue.len(), dues, self.limits, has_idle_worker, now);
         let collecting = &mut state.collecting;
         collecting.since = has_idle_worker.then_some(collecting.since.unwrap_or(now));
-        if let Decision::WaitUntil(due) = decision {
+        if let BatchDecision::WaitUntil(due) = decision {
             self.send_queue_at(due, state);
         }
-        decision != Decision::Send
+        decision != BatchDecision::Send
     }
 
     /// Records the metrics and spans for the parts in a batch. Upstreams record them only for whole batches.
-    pub(super) fn record_parts(&self, batch: &mut [QueuedRequest], state: &mut State) {
+    pub(super) fn record_parts(&self, batch: &mut [QueuedRequest], state: &mut PoolState) {
         let Some(metrics) = &state.collecting.metrics else {
             return;
         };
@@ -140,7 +140,7 @@ impl Pool {
     }
 }
 
-impl State {
+impl PoolState {
     fn offer(&self) -> Offer {
         // All upstreams prefer the same open node. If workers with lists counted, it would get all further lists.
         let has_unused_worker = self.open_workers().any(|worker| worker.is_unused());

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mosec_dispatch::credit::Pace;
+use mosec_dispatch::credit::PrefetchEstimate;
 use mosec_dispatch::places::{self, Places};
 use mosec_dispatch::{BatchOwner, Demand, DispatchedBatch, Request, large};
 use parking_lot::Mutex;
@@ -12,19 +12,19 @@ use tokio::time::Instant;
 
 use super::worker::Worker;
 use super::worker::batch::QueuedRequest;
-use super::{Pool, State};
+use super::{Pool, PoolState};
 use crate::outliers::Access;
 
 pub(super) struct SharedPlaces {
     /// No other lock is taken while this one is held.
-    pace: Mutex<Pace>,
+    prefetch: Mutex<PrefetchEstimate>,
     /// Whether the pool would share its places if it had several upstreams. It changes only while the pool's state is locked.
     is_offered: AtomicBool,
     /// Is locked after the pool's state.
-    line: Mutex<Line>,
+    line: Mutex<PlacesState>,
 }
 
-struct Line {
+struct PlacesState {
     places: Places,
     /// Whether a task waits for the end of a reservation.
     has_timer: bool,
@@ -32,12 +32,12 @@ struct Line {
 
 impl SharedPlaces {
     pub(super) fn new(batch_size: usize) -> Self {
-        let line = Line {
+        let line = PlacesState {
             places: Places::new(batch_size),
             has_timer: false,
         };
         Self {
-            pace: Mutex::default(),
+            prefetch: Mutex::default(),
             is_offered: AtomicBool::new(false),
             line: Mutex::new(line),
         }
@@ -46,30 +46,30 @@ impl SharedPlaces {
 
 impl Pool {
     /// Records a finished batch or connection. Returns whether the window has changed.
-    pub(super) fn record_pace(&self, time: Duration, link_time: Duration, bytes: usize) -> bool {
+    pub(super) fn record_batch_time(&self, time: Duration, link_time: Duration, bytes: usize) -> bool {
         // A failure of this node ends prefetched requests that must not run again, so a slow link does not add more.
         let link_time = if self.may_retry() {
             link_time
         } else {
             Duration::ZERO
         };
-        let mut pace = self.places.pace.lock();
-        let before = (pace.depth(), pace.needs_prefetching());
-        pace.record(time, link_time, bytes);
-        (pace.depth(), pace.needs_prefetching()) != before
+        let mut prefetch = self.places.prefetch.lock();
+        let before = (prefetch.depth(), prefetch.needs_prefetching());
+        prefetch.record(time, link_time, bytes);
+        (prefetch.depth(), prefetch.needs_prefetching()) != before
     }
 
-    /// As in [`Pace::depth`].
+    /// As in [`PrefetchEstimate::depth`].
     pub(super) fn depth(&self) -> u32 {
-        self.places.pace.lock().depth()
+        self.places.prefetch.lock().depth()
     }
 
     /// Decides whether the window that is published now may be shared.
     ///
     /// It is not if requests have to wait at this node: to hide their transfer, or to wait for their own worker.
     pub(super) fn offer_places(&self, replicas: u32) -> bool {
-        let needs_prefetching = self.places.pace.lock().needs_prefetching();
-        let is_offered = replicas > 0 && !needs_prefetching && self.patience.is_none();
+        let needs_prefetching = self.places.prefetch.lock().needs_prefetching();
+        let is_offered = replicas > 0 && !needs_prefetching && self.affinity.is_none();
         self.places.is_offered.store(is_offered, Ordering::Relaxed);
         is_offered
     }
@@ -95,7 +95,7 @@ impl Pool {
     }
 
     /// Removes the requests of an arriving batch for which there is no place.
-    pub(super) fn remove_unplaced(&self, batch: &mut DispatchedBatch, state: &mut State) -> Vec<Request> {
+    pub(super) fn remove_unplaced(&self, batch: &mut DispatchedBatch, state: &mut PoolState) -> Vec<Request> {
         if !self.shares_places() {
             state.queue.has_jobs_upstream = false;
             return Vec::new();
@@ -118,13 +118,13 @@ impl Pool {
     }
 
     /// Removes the jobs that have lost their place to a batch of only clients.
-    pub(super) fn remove_displaced_jobs(&self, state: &mut State) -> Vec<QueuedRequest> {
+    pub(super) fn remove_displaced_jobs(&self, state: &mut PoolState) -> Vec<QueuedRequest> {
         let has_jobs = state.queue.len() > state.queue.clients();
         if !has_jobs || self.room_of_workers(state) > 0 {
             return Vec::new();
         }
         let displaced = state.queue.extract(|queued| {
-            queued.request.origin.is_job
+            queued.request.class.is_job
                 && !queued.runs_alone
                 && self.may_return(&queued.request, &*queued.owner)
         });
@@ -141,7 +141,7 @@ impl Pool {
     }
 
     /// Returns whether an incomplete batch waits for the requests of upstreams that get the rest of its place.
-    pub(super) fn awaits_rest(&self, state: &State) -> bool {
+    pub(super) fn awaits_rest(&self, state: &PoolState) -> bool {
         state.queue.len() < self.limits.max_requests
             && !state.has_lists
             && self.shares_places()
@@ -150,7 +150,7 @@ impl Pool {
     }
 
     /// Reserves free places for the upstreams that wait, and reports the others to recent ones.
-    pub(super) fn share_places(&self, state: &State) {
+    pub(super) fn share_places(&self, state: &PoolState) {
         if !self.shares_places() {
             return;
         }
@@ -188,11 +188,11 @@ impl Pool {
     }
 
     fn link_time(&self) -> Duration {
-        self.places.pace.lock().link_time()
+        self.places.prefetch.lock().link_time()
     }
 
     /// Returns the number of further requests that would start at once, or as soon as their batch is complete.
-    fn free_room(&self, state: &State) -> usize {
+    fn free_room(&self, state: &PoolState) -> usize {
         let room = self.room_of_workers(state);
         // Without batches, requests stay in the queue beside a free place only if they wait for another replica.
         match self.limits.max_requests {
@@ -202,7 +202,7 @@ impl Pool {
     }
 
     /// Returns the number of requests that fit into the free places, including those in the queue.
-    fn room_of_workers(&self, state: &State) -> usize {
+    fn room_of_workers(&self, state: &PoolState) -> usize {
         let batch_size = self.limits.max_requests;
         let room_of = |worker: &Arc<Worker>| {
             let places = worker.depth().min(worker.parallel_batches());

@@ -8,8 +8,8 @@ use std::cell::LazyCell;
 use std::sync::Arc;
 
 use mosec_dispatch::affinity::{self, Candidate};
-use mosec_dispatch::batch::Limits;
-use mosec_dispatch::queue::{EXPIRY_CHECK_INTERVAL, Place};
+use mosec_dispatch::batch::BatchLimits;
+use mosec_dispatch::queue::{EXPIRY_CHECK_INTERVAL, QueuePosition};
 use mosec_dispatch::retry::FailureCause;
 use mosec_dispatch::{AffinityKey, Demand, DispatchedBatch, Target, cutoff};
 use mosec_shm_ring::{SubmitError, now_micros};
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::retries::return_to_owners;
 use super::worker::Worker;
 use super::worker::batch::{BatchPlace, QueuedRequest};
-use super::{Pool, State};
+use super::{Pool, PoolState};
 use crate::outliers::Access;
 
 /// Maximum length of the queue, in full batches. Unless places are shared, each upstream may send a whole window. Usually the
@@ -82,7 +82,7 @@ impl Pool {
         let runs_alone = part.is_none() && matches!(&requests[..], [request] if request.losses > 0);
         let part = part.and_then(|part| self.accept_part(part, &mut state));
         let requests = requests.into_iter().map(|request| QueuedRequest {
-            runs_alone: runs_alone || request.origin.is_repeat,
+            runs_alone: runs_alone || request.class.is_repeat,
             request,
             owner: owner.clone(),
             ran_out_of_memory: false,
@@ -90,7 +90,7 @@ impl Pool {
             collected,
             part,
         });
-        match self.patience {
+        match self.affinity {
             Some(_) => state.push_by_affinity(requests, self.limits.max_requests, queued_at),
             None => requests.for_each(|queued| state.queue.push(queued, queued_at)),
         }
@@ -110,7 +110,7 @@ impl Pool {
     }
 
     /// Removes expired requests and calls [`Self::send_queue`] at this time, or earlier.
-    pub(super) fn send_queue_at(self: &Arc<Self>, due: Instant, state: &mut State) {
+    pub(super) fn send_queue_at(self: &Arc<Self>, due: Instant, state: &mut PoolState) {
         if state.timer_due.is_some_and(|at| at <= due) {
             return;
         }
@@ -146,7 +146,7 @@ impl Pool {
 
     /// Removes the next batch from the queue, and reserves a place for it. `None` if no worker has capacity or no request
     /// waits.
-    fn next_batch(self: &Arc<Self>, state: &mut State) -> Option<(BatchPlace, Vec<QueuedRequest>)> {
+    fn next_batch(self: &Arc<Self>, state: &mut PoolState) -> Option<(BatchPlace, Vec<QueuedRequest>)> {
         let (place, requests) = if let Some(worker) = state.pick_worker_for_suspect(&self.retry_policy) {
             let place = BatchPlace::reserve(worker, self.clone(), true);
             state.running_suspects += 1;
@@ -168,7 +168,7 @@ impl Pool {
                 let share = state.queue.len().div_ceil(1 + state.unused_workers());
                 limits.max_requests = limits.max_requests.min(share);
             }
-            let mut requests = match self.patience {
+            let mut requests = match self.affinity {
                 Some(_) => state
                     .queue
                     .take_batch_for(place.worker.home(), first, limits, now),
@@ -187,7 +187,10 @@ impl Pool {
     }
 
     /// Returns the first request of the next batch, its worker and its limits.
-    fn plan_batch(self: &Arc<Self>, state: &mut State) -> Option<(Place, Arc<Worker>, Limits)> {
+    fn plan_batch(
+        self: &Arc<Self>,
+        state: &mut PoolState,
+    ) -> Option<(QueuePosition, Arc<Worker>, BatchLimits)> {
         if state.queue.is_empty() {
             return None;
         }
@@ -195,11 +198,11 @@ impl Pool {
             // Requests that are passed over keep the credits of their upstreams until they are removed.
             self.send_queue_at(Instant::now() + EXPIRY_CHECK_INTERVAL, state);
         }
-        let limits = Limits {
+        let limits = BatchLimits {
             max_requests: self.size_beside_jobs(state)?,
             ..self.limits
         };
-        if self.patience.is_some() {
+        if self.affinity.is_some() {
             let Some(((first, queued), worker)) = state.plan_by_affinity(self.limits.max_requests) else {
                 // A request may move to another worker by then.
                 self.send_queue_at(Instant::now() + EXPIRY_CHECK_INTERVAL, state);
@@ -238,7 +241,7 @@ impl Pool {
     }
 
     /// Removes the requests that no worker could finish, if this one has been late. Returns whether there were any.
-    fn skip_late(&self, worker: &Worker, state: &mut State, now: Instant) -> bool {
+    fn skip_late(&self, worker: &Worker, state: &mut PoolState, now: Instant) -> bool {
         let Some(min_time) = worker.min_time(now) else {
             return false;
         };
@@ -321,7 +324,7 @@ impl Pool {
     }
 }
 
-impl State {
+impl PoolState {
     pub(super) fn unused_workers(&self) -> usize {
         self.open_workers().filter(|worker| worker.is_unused()).count()
     }

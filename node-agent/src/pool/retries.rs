@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::worker::Worker;
 use super::worker::batch::{BatchPlace, QueuedRequest};
-use super::{Pool, State};
+use super::{Pool, PoolState};
 
 /// Guard for a running worker. Dropping it removes the worker from the pool and retries its requests.
 pub(crate) struct WorkerGuard {
@@ -102,7 +102,7 @@ impl Pool {
     /// Does nothing if the stage has no other worker.
     pub(crate) fn move_waiting(self: &Arc<Self>, worker: &Worker, now_micros: u64) {
         // Checked first, because workers are rarely stuck, and this function is called regularly for each busy worker.
-        if !worker.is_stuck(now_micros, self.patience.unwrap_or_default()) {
+        if !worker.is_stuck(now_micros, self.grace_period()) {
             return;
         }
         let (has_other, replicas) = {
@@ -136,9 +136,7 @@ impl Pool {
             return;
         }
         let unused = self.state.lock().unused_workers();
-        for batch in std::iter::from_fn(|| worker.take_waiting_list(self.patience.unwrap_or_default(), now))
-            .take(unused)
-        {
+        for batch in std::iter::from_fn(|| worker.take_waiting_list(self.grace_period(), now)).take(unused) {
             self.requeue_unstarted(vec![batch]);
             self.send_queue();
         }
@@ -158,7 +156,7 @@ impl Pool {
     }
 
     /// Returns the requests in the queue to their owners if `condition` is true. Those of sessions stay.
-    pub(super) fn return_queue_if(&self, condition: impl FnOnce(&State) -> bool) {
+    pub(super) fn return_queue_if(&self, condition: impl FnOnce(&PoolState) -> bool) {
         let returned = {
             let mut state = self.state.lock();
             if !condition(&state) {

@@ -8,7 +8,7 @@ use mosec_types::{ErrorCode, ReplicaId};
 use tokio::time::Instant;
 
 use super::worker::Worker;
-use super::{Pool, State};
+use super::{Pool, PoolState};
 
 /// Time for which a replica may keep its resources after its last session.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -80,7 +80,7 @@ impl Pool {
     }
 }
 
-impl State {
+impl PoolState {
     /// Includes ejected workers, because no other one could serve the session.
     pub(super) fn worker_of_session(&self, owner: Owner) -> Option<&Arc<Worker>> {
         let mut workers = self.ready.iter().chain(&self.leaving);

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mosec_dispatch::sharing::{Next, Waiting};
+use mosec_dispatch::sharing::{NextBatch, WaitingWork};
 use tokio::time::Instant;
 
-use super::{Pool, State};
+use super::{Pool, PoolState};
 
 impl Pool {
     /// Returns the maximum size of the next batch, or `None` if it waits.
-    pub(super) fn size_beside_jobs(self: &Arc<Self>, state: &mut State) -> Option<usize> {
+    pub(super) fn size_beside_jobs(self: &Arc<Self>, state: &mut PoolState) -> Option<usize> {
         let batch_size = self.limits.max_requests;
         let sharing = self.sharing.as_ref().map(|sharing| sharing.lock());
         let Some(sharing) = sharing.filter(|_| state.queue.follows_jobs()) else {
@@ -19,13 +19,13 @@ impl Pool {
         state.open_workers().find(|worker| worker.has_free_place())?;
         let clients = state.queue.clients();
         let jobs = state.queue.len() - clients;
-        let waiting = Waiting { clients, jobs };
+        let waiting = WaitingWork { clients, jobs };
         match sharing.decide(waiting, batch_size, state.has_idle_worker(), Instant::now()) {
-            Next::Take(most) => return Some(most),
+            NextBatch::Take(most) => return Some(most),
             // With shared places, the batch has already waited for all jobs that upstreams have announced.
-            Next::WaitUntil(_) if self.shares_places() => return Some(batch_size),
-            Next::WaitUntil(due) => self.send_queue_at(due, state),
-            Next::Wait => {}
+            NextBatch::WaitUntil(_) if self.shares_places() => return Some(batch_size),
+            NextBatch::WaitUntil(due) => self.send_queue_at(due, state),
+            NextBatch::Wait => {}
         }
         None
     }

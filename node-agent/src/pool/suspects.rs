@@ -8,7 +8,7 @@ use mosec_dispatch::retry::{self, FailureCause, RetryPolicy};
 use super::retries::return_to_owners;
 use super::worker::Worker;
 use super::worker::batch::{BatchPlace, QueuedRequest};
-use super::{Pool, State};
+use super::{Pool, PoolState};
 use crate::outliers::Access;
 
 /// A worker with connections that gets no other requests than suspects, because another crash would end all of them.
@@ -67,7 +67,7 @@ impl Pool {
     }
 }
 
-impl State {
+impl PoolState {
     /// Picks the worker for the oldest suspect. Returns `None` if there is no suspect, or if it has to wait.
     ///
     /// A worker with connections must be idle, so it is usually the one that was restarted. It runs suspects together,

@@ -16,7 +16,7 @@ use super::plan::{self, ReplicaKey};
 use crate::agent::Agent;
 use crate::gpus::Device;
 use crate::pool::Pool;
-use crate::supervisor::{Replica, Shared, ShutdownTokens, Templates, supervise};
+use crate::supervisor::{Replica, ShutdownTokens, SupervisorsShared, Templates, supervise};
 
 /// Time for a killed process on a lost GPU to end. It may hang in the driver forever, and its requests must not wait for that.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
@@ -24,7 +24,7 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
 /// The replicas that run on this node.
 struct Replicas {
     agent: Agent,
-    shared: Arc<Shared>,
+    shared: Arc<SupervisorsShared>,
     templates: Arc<Templates>,
     running: HashMap<ReplicaKey, RunningReplica>,
     tasks: JoinSet<ReplicaKey>,
@@ -61,7 +61,7 @@ pub(crate) async fn follow_topology(
     let mut devices = agent.devices.subscribe();
     let mut replicas = Replicas {
         warnings: BTreeSet::new(),
-        shared: Shared::new(&agent, topology.clone()),
+        shared: SupervisorsShared::new(&agent, topology.clone()),
         templates: Arc::new(Templates::new(agent.templates.clone())),
         agent,
         running: HashMap::new(),

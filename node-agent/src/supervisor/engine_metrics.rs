@@ -16,10 +16,15 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const MAX_PAGE_BYTES: usize = 2 << 20;
 
 /// Names and values of the labels that identify a replica.
-pub(super) type Labels = [(&'static str, String); 4];
+pub(super) type ReplicaLabels = [(&'static str, String); 4];
 
 /// Keeps the current metrics of an engine in `registry` until the future is dropped. Returns if the engine has none.
-pub(super) async fn publish_metrics(engine: Engine, labels: Labels, registry: MetricsRegistry, mask: Mask) {
+pub(super) async fn publish_metrics(
+    engine: Engine,
+    labels: ReplicaLabels,
+    registry: MetricsRegistry,
+    mask: Mask,
+) {
     let mut published = None;
     let mut has_warned = false;
     loop {
@@ -48,7 +53,11 @@ pub(super) async fn publish_metrics(engine: Engine, labels: Labels, registry: Me
 }
 
 /// Returns `None` if the engine provides no metrics.
-async fn read_metrics(engine: &Engine, labels: Labels, mask: Mask) -> anyhow::Result<Option<ReplicaMetrics>> {
+async fn read_metrics(
+    engine: &Engine,
+    labels: ReplicaLabels,
+    mask: Mask,
+) -> anyhow::Result<Option<ReplicaMetrics>> {
     let read = async {
         match get(engine, "/metrics").await? {
             // ASGI apps redirect to this path if they mount the app of the Prometheus client.

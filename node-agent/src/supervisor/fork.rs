@@ -24,7 +24,7 @@ use crate::gpus::DEVICE_ORDER;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Receives the exit status of a fork from its template.
-pub(super) type Status = watch::Receiver<Option<ExitStatus>>;
+pub(super) type ForkStatus = watch::Receiver<Option<ExitStatus>>;
 
 /// Environment variables that a fork sets, or removes if they have no value.
 pub(super) type Variables = BTreeMap<&'static str, Option<String>>;
@@ -38,25 +38,25 @@ pub(super) struct Template {
     /// Private memory after its imports.
     pub(super) bytes: u64,
     pub(super) gpu_variables: Variables,
-    pub(super) requests: mpsc::Sender<Request>,
+    pub(super) requests: mpsc::Sender<ForkRequest>,
     /// Until this is dropped, forks may use the temporary directories, even after the end of the process.
     pub(super) _in_use: oneshot::Sender<()>,
 }
 
-pub(super) struct Request {
+pub(super) struct ForkRequest {
     pub(super) env: Variables,
     pub(super) fds: Descriptors,
-    pub(super) reply: Reply,
+    pub(super) reply: ForkReply,
 }
 
 /// Gets the id of a fork, its pidfd, and its future status.
-pub(super) type Reply = oneshot::Sender<(u32, OwnedFd, Status)>;
+pub(super) type ForkReply = oneshot::Sender<(u32, OwnedFd, ForkStatus)>;
 
 impl Template {
     pub(super) async fn fork(self: &Arc<Self>, env: Variables, fds: Descriptors) -> anyhow::Result<Fork> {
         let (reply, forked) = oneshot::channel();
         // An error drops `reply`.
-        let _ = self.requests.send(Request { env, fds, reply }).await;
+        let _ = self.requests.send(ForkRequest { env, fds, reply }).await;
         let Ok((pid, pidfd, status)) = forked.await else {
             self.requests.closed().await;
             anyhow::bail!("the template has not forked a worker");
@@ -96,13 +96,13 @@ pub(super) struct Fork {
     pub(super) pid: u32,
     pidfd: OwnedFd,
     readable: Readable,
-    status: Status,
+    status: ForkStatus,
     ended_at: Option<Instant>,
     _template: Arc<Template>,
 }
 
 impl Fork {
-    fn new(template: Arc<Template>, pid: u32, pidfd: OwnedFd, status: Status) -> io::Result<Self> {
+    fn new(template: Arc<Template>, pid: u32, pidfd: OwnedFd, status: ForkStatus) -> io::Result<Self> {
         Ok(Self {
             pid,
             readable: Readable::new(pidfd.as_fd())?,

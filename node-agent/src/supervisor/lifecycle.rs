@@ -15,7 +15,7 @@ use super::recycle::RecycleLimits;
 use super::replica::{Replica, ShutdownTokens};
 use super::run::StartedProcess;
 use super::run_end::{RunEnd, Suspicion};
-use super::template::{Origin, Templates};
+use super::template::{ProcessSource, Templates};
 use crate::calls::CallSocket;
 use crate::pool::replicas::ReplacementPermit;
 use crate::pool::worker::Worker;
@@ -133,7 +133,7 @@ impl Replica {
         let report = StartReport::begin(&self.agent.board, self.pool.stage, self.id);
         let start = async {
             loop {
-                let Origin {
+                let ProcessSource {
                     inputs,
                     template,
                     is_reused,

@@ -29,5 +29,5 @@ mod worker_metrics;
 
 pub(crate) use lifecycle::supervise;
 pub(crate) use replica::{Replica, ShutdownTokens};
-pub(crate) use shared::Shared;
+pub(crate) use shared::SupervisorsShared;
 pub(crate) use template::Templates;

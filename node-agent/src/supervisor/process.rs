@@ -26,7 +26,7 @@ use super::inputs::Inputs;
 use super::replica::Replica;
 use super::worker_metrics::MetricsSocket;
 use crate::calls::CallsSpec;
-use crate::host::memory_guard::{GuardedWorker, Rank};
+use crate::host::memory_guard::{GuardedWorker, KillOrder};
 use crate::host::memory_limit::{MemoryLimit, limit_memory};
 use crate::host::oom::{CHECK_INTERVAL, CgroupMonitor, KillReason};
 use crate::logs::LogCapture;
@@ -339,7 +339,7 @@ impl Process {
     }
 
     /// Sets how early the process ends if the memory of the container runs out.
-    pub(super) fn set_rank(&self, rank: Rank) {
+    pub(super) fn set_rank(&self, rank: KillOrder) {
         if let Some(guarded) = &self.guarded {
             guarded.set_rank(rank);
         }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use mosec_types::{ReplicaId, StageSpec};
 use tokio_util::sync::CancellationToken;
 
-use super::engine_metrics::Labels;
-use super::shared::Shared;
+use super::engine_metrics::ReplicaLabels;
+use super::shared::SupervisorsShared;
 use crate::agent::Agent;
 use crate::logs::WorkerLog;
 use crate::pool::Pool;
@@ -16,7 +16,7 @@ use crate::pool::Pool;
 #[derive(Clone)]
 pub(crate) struct Replica {
     pub(crate) agent: Agent,
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<SupervisorsShared>,
     pub(crate) id: ReplicaId,
     pub(crate) stage: StageSpec,
     pub(crate) pool: Arc<Pool>,
@@ -41,7 +41,7 @@ impl Replica {
         }
     }
 
-    pub(super) fn metric_labels(&self) -> Labels {
+    pub(super) fn metric_labels(&self) -> ReplicaLabels {
         [
             ("pipeline", self.pool.spec.name.to_string()),
             ("revision", self.pool.stage.revision.to_string()),

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use mosec_dispatch::pin::{self, Owner, Process};
+use mosec_dispatch::pin::{self, Owner, ProcessToken};
 use mosec_types::WorkerState;
 use tokio::sync::watch;
 
@@ -16,7 +16,7 @@ impl Replica {
     pub(super) fn identify(&self, worker: &Worker) {
         if let Some(sessions) = self.stage.engine.as_ref().and_then(OpenSessions::of) {
             worker.sessions.get_or_init(|| Arc::new(sessions.into()));
-            let process = Process {
+            let process = ProcessToken {
                 node: pin::short_hash(self.agent.config.node.as_str()),
                 nonce: rand::random(),
             };

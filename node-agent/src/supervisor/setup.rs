@@ -6,7 +6,7 @@ use mosec_types::resources::VISIBLE_DEVICES;
 use mosec_types::{ReplicaId, StageKey, Topology};
 
 use super::replica::Replica;
-use super::shared::Shared;
+use super::shared::SupervisorsShared;
 use super::threads::thread_count;
 use crate::agent::Agent;
 use crate::gpus;
@@ -16,7 +16,7 @@ impl Replica {
     /// contain the stage.
     pub(crate) fn new(
         agent: &Agent,
-        shared: &Arc<Shared>,
+        shared: &Arc<SupervisorsShared>,
         topology: &Topology,
         key: StageKey,
         id: ReplicaId,

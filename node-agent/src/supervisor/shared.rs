@@ -13,7 +13,7 @@ use crate::host::memory_guard::MemoryGuard;
 use crate::host::oom::Cgroups;
 
 /// The state that only the supervisors of a node share.
-pub(crate) struct Shared {
+pub(crate) struct SupervisorsShared {
     pub(super) cgroups: Cgroups,
     pub(super) memory_guard: Option<Arc<MemoryGuard>>,
     pub(super) local_models: LocalModels,
@@ -22,7 +22,7 @@ pub(crate) struct Shared {
     pub(super) topology: watch::Receiver<Arc<Topology>>,
 }
 
-impl Shared {
+impl SupervisorsShared {
     pub(crate) fn new(agent: &Agent, topology: watch::Receiver<Arc<Topology>>) -> Arc<Self> {
         Arc::new(Self {
             cgroups: Cgroups::default(),

@@ -25,14 +25,14 @@ const PRIORITY_WAIT: Duration = Duration::from_secs(30);
 
 /// Permits the starts of a node. Clones share the limit.
 #[derive(Clone)]
-pub(crate) struct StartLimiter(Arc<Inner>);
+pub(crate) struct StartLimiter(Arc<StartsState>);
 
-struct Inner {
-    queue: Mutex<Queue>,
+struct StartsState {
+    queue: Mutex<StartQueue>,
     waiting: IntGauge,
 }
 
-struct Queue {
+struct StartQueue {
     /// Number of permits that are available.
     free: usize,
     waiting: VecDeque<WaitingStart>,
@@ -50,11 +50,11 @@ pub(crate) struct StartPermit(StartLimiter);
 impl StartLimiter {
     /// `limit`: maximum number of workers that start at the same time. `waiting`: counts the others.
     pub(crate) fn new(limit: usize, waiting: IntGauge) -> Self {
-        let queue = Queue {
+        let queue = StartQueue {
             free: limit.max(1),
             waiting: VecDeque::new(),
         };
-        Self(Arc::new(Inner {
+        Self(Arc::new(StartsState {
             queue: Mutex::new(queue),
             waiting,
         }))

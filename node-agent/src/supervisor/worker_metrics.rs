@@ -21,7 +21,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::engine_metrics::{Labels, MAX_PAGE_BYTES};
+use super::engine_metrics::{MAX_PAGE_BYTES, ReplicaLabels};
 
 /// A process that is killed may leave a page without this line.
 const END_OF_PAGE: &str = "# EOF\n";
@@ -58,7 +58,7 @@ impl MetricsReceiver {
     pub(super) fn listen(
         &self,
         key: (StageKey, ReplicaId),
-        labels: Labels,
+        labels: ReplicaLabels,
         registry: &MetricsRegistry,
         dir: Option<&Path>,
         mask: Mask,
@@ -102,7 +102,7 @@ impl MetricsReceiver {
 
 /// Keeps the metrics of one replica in `registry` until it is dropped.
 struct Publisher {
-    labels: Labels,
+    labels: ReplicaLabels,
     registry: MetricsRegistry,
     totals: ReplicaTotals,
     published: Option<Arc<ReplicaMetrics>>,

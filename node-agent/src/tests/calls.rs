@@ -16,12 +16,12 @@ use super::harness::{
 };
 use super::server::TestLink;
 use crate::calls::CallSocket;
-use crate::calls::frame::{Command, HEADER_BYTES, NewCall, READ_AHEAD_BYTES, Reply};
+use crate::calls::frame::{CallerFrame, HEADER_BYTES, NewCall, READ_AHEAD_BYTES, ReplyFrame};
 use crate::pool::Pool;
 use crate::pool::credit_windows::Upstream;
 use crate::pool::queue::PoolTarget;
 use crate::pool::worker::engine::{Address, Engine};
-use crate::supervisor::{Replica, Shared};
+use crate::supervisor::{Replica, SupervisorsShared};
 
 const CAPACITY: u32 = 4;
 const STREAM_HEAD: &str = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n";
@@ -102,12 +102,12 @@ impl Bench {
         (worker, listener)
     }
 
-    async fn send(&mut self, number: u64, command: Command) {
+    async fn send(&mut self, number: u64, command: CallerFrame) {
         self.socket.write_all(&command.encode(number)).await.unwrap();
     }
 
     async fn call(&mut self, number: u64, lines: &str) {
-        self.send(number, Command::Call(new_call(lines))).await;
+        self.send(number, CallerFrame::Call(new_call(lines))).await;
     }
 
     async fn next(&mut self) -> ([u8; HEADER_BYTES], Bytes) {
@@ -120,13 +120,16 @@ impl Bench {
         (header, body.into())
     }
 
-    async fn expect(&mut self, number: u64, reply: Reply) {
+    async fn expect(&mut self, number: u64, reply: ReplyFrame) {
         assert_eq!(self.next().await, reply.encode(number));
     }
 
     async fn expect_stream(&mut self, number: u64) {
-        self.expect(number, Reply::Head(200, "transfer-encoding:chunked\n".into()))
-            .await;
+        self.expect(
+            number,
+            ReplyFrame::Head(200, "transfer-encoding:chunked\n".into()),
+        )
+        .await;
     }
 
     /// Returns the number of calls that have ended with this status.
@@ -165,9 +168,9 @@ async fn accept(listener: &TcpListener) -> (TcpStream, String) {
 async fn calls_that_arrive_together_share_a_batch_up_to_twice_the_capacity() {
     let (mut bench, worker) = Bench::with_worker();
     bench.node.registry.sample_loads();
-    let frames = (0..=8).flat_map(|number| Command::Call(new_call("")).encode(number));
+    let frames = (0..=8).flat_map(|number| CallerFrame::Call(new_call("")).encode(number));
     bench.socket.write_all(&frames.collect::<Vec<_>>()).await.unwrap();
-    bench.expect(8, Reply::error(ErrorCode::QueueFull)).await;
+    bench.expect(8, ReplyFrame::error(ErrorCode::QueueFull)).await;
     let batch = wait_for_batch(&worker).await;
     let items: Vec<_> = batch
         .items
@@ -181,7 +184,9 @@ async fn calls_that_arrive_together_share_a_batch_up_to_twice_the_capacity() {
         (1, ErrorCode::Response, "404\n\nbody", "404"),
     ] {
         worker.respond(&batch, &[(item, code, text)]);
-        bench.expect(item.into(), Reply::Result(code, text.into())).await;
+        bench
+            .expect(item.into(), ReplyFrame::Result(code, text.into()))
+            .await;
         assert_eq!(bench.count(status), 1.0);
     }
     let loads = wait_for("load", || bench.node.registry.sample_loads().pop()).await;
@@ -199,7 +204,7 @@ async fn a_traced_call_runs_again_if_its_worker_is_killed() {
     let timing = String::from_utf8(bench.next().await.1.into()).unwrap();
     assert!(timing.contains("worker-2;desc=\"B\";dur="), "{timing}");
     bench
-        .expect(1, Reply::Result(ErrorCode::Ok, "result".into()))
+        .expect(1, ReplyFrame::Result(ErrorCode::Ok, "result".into()))
         .await;
 }
 
@@ -210,13 +215,15 @@ async fn a_call_expires_while_its_worker_runs() {
     bench
         .send(
             1,
-            Command::Call(NewCall {
+            CallerFrame::Call(NewCall {
                 timeout,
                 ..new_call("")
             }),
         )
         .await;
-    bench.expect(1, Reply::error(ErrorCode::DeadlineExceeded)).await;
+    bench
+        .expect(1, ReplyFrame::error(ErrorCode::DeadlineExceeded))
+        .await;
 }
 
 #[tokio::test]
@@ -226,7 +233,7 @@ async fn a_call_ends_with_its_cancellation_or_its_caller() {
         bench.call(1, "").await;
         wait_for_batch(&worker).await;
         match is_cancelled {
-            true => bench.send(1, Command::Cancel).await,
+            true => bench.send(1, CallerFrame::Cancel).await,
             false => bench.socket.shutdown().await.unwrap(),
         }
         wait_for("cancellation", || {
@@ -244,7 +251,7 @@ async fn a_call_to_an_undeclared_stage_closes_the_socket() {
         bench
             .send(
                 1,
-                Command::Call(NewCall {
+                CallerFrame::Call(NewCall {
                     callee,
                     ..new_call("")
                 }),
@@ -291,7 +298,7 @@ async fn only_agents_send_calls_and_only_to_their_callee() {
 #[tokio::test]
 async fn a_callee_is_needed_while_an_indirect_caller_is_busy_or_drains() {
     let Bench { node, topology, .. } = Bench::new(|_| {});
-    let shared = Shared::new(&node.agent, watch::channel(Arc::new(topology.clone())).1);
+    let shared = SupervisorsShared::new(&node.agent, watch::channel(Arc::new(topology.clone())).1);
     let [caller, last] = [0, 2]
         .map(|stage| Replica::new(&node.agent, &shared, &topology, key(1, stage), ReplicaId(1)).unwrap());
     let set_state = |key, state| {
@@ -314,13 +321,13 @@ async fn a_callee_is_needed_while_an_indirect_caller_is_busy_or_drains() {
 async fn an_engine_gets_an_http_request_and_its_stream_may_fail() {
     let mut bench = Bench::for_engines();
     let (_engine, listener) = bench.add_engine().await;
-    let interrupted = Reply::Result(ErrorCode::ReplicaLost, "the response of B was interrupted".into());
+    let interrupted = ReplyFrame::Result(ErrorCode::ReplicaLost, "the response of B was interrupted".into());
     for (number, end, last, status) in [
-        (1, "0\r\n\r\n", Reply::End(Bytes::new()), "200"),
+        (1, "0\r\n\r\n", ReplyFrame::End(Bytes::new()), "200"),
         (
             2,
             "0\r\nmosec-status: 422\r\n\r\n",
-            Reply::End("mosec-status:422\n".into()),
+            ReplyFrame::End("mosec-status:422\n".into()),
             "422",
         ),
         (3, "", interrupted, "503"),
@@ -339,7 +346,7 @@ async fn an_engine_gets_an_http_request_and_its_stream_may_fail() {
             .await
             .unwrap();
         bench.expect_stream(number).await;
-        bench.expect(number, Reply::Data("a".into())).await;
+        bench.expect(number, ReplyFrame::Data("a".into())).await;
         stream.write_all(end.as_bytes()).await.unwrap();
         drop(stream);
         bench.expect(number, last).await;
@@ -364,7 +371,7 @@ async fn only_a_harmless_call_reaches_a_second_engine() {
         if is_harmless {
             assert_eq!(accept(&listener).await.1, request);
         } else {
-            bench.expect(1, Reply::error(ErrorCode::ReplicaLost)).await;
+            bench.expect(1, ReplyFrame::error(ErrorCode::ReplicaLost)).await;
         }
     }
 }
@@ -391,22 +398,22 @@ async fn an_unread_stream_blocks_no_other_call_and_its_cancellation_frees_the_en
         bench
             .send(
                 number,
-                Command::Call(NewCall {
+                CallerFrame::Call(NewCall {
                     timeout,
                     ..new_call("")
                 }),
             )
             .await;
-        let expired = Reply::error(ErrorCode::DeadlineExceeded).encode(number);
+        let expired = ReplyFrame::error(ErrorCode::DeadlineExceeded).encode(number);
         while let Some((_, data)) = Some(bench.next().await).filter(|frame| *frame != expired) {
             unread += data.len();
         }
         assert!(unread <= READ_AHEAD_BYTES);
         bench
-            .send(1, Command::Read(std::mem::take(&mut unread) as u32))
+            .send(1, CallerFrame::Read(std::mem::take(&mut unread) as u32))
             .await;
     }
-    bench.send(1, Command::Cancel).await;
+    bench.send(1, CallerFrame::Cancel).await;
     assert!(within("end of the stream", writer).await.unwrap().is_err());
     bench.call(4, "").await;
     accept(&listener).await;

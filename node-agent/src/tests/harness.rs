@@ -9,7 +9,7 @@ use bytes::Bytes;
 use mosec_dispatch::retry::{FailureCause, WorkerEnd};
 use mosec_dispatch::{
     BatchOwner, DispatchMetrics, DispatchedBatch, Outcome, Payload, Registry, Request, Responder,
-    ResponseSink, Stream, Target as _,
+    ResponseSink, StreamState, Target as _,
 };
 use mosec_shm_ring::{
     AgentChannel, ArenaConfig, Batch, ChannelConfig, OnAgentExit, Payload as RingPayload, Response,
@@ -451,7 +451,7 @@ pub(super) fn request_with_sink(route: u16, body: Bytes, sink: impl ResponseSink
     Request {
         id: RequestId(1),
         route: RouteIndex(route),
-        origin: Default::default(),
+        class: Default::default(),
         deadline: Instant::now() + TIMEOUT,
         arrived: Instant::now(),
         headers: Bytes::new(),
@@ -460,7 +460,7 @@ pub(super) fn request_with_sink(route: u16, body: Bytes, sink: impl ResponseSink
         traced: false,
         affinity: None,
         spans: Vec::new(),
-        stream: Stream::new(TIMEOUT),
+        stream: StreamState::new(TIMEOUT),
         responder: Responder::new(sink),
     }
 }

@@ -6,9 +6,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use mosec_dispatch::Payload;
 use mosec_dispatch::places::reservation_time;
-use mosec_link::frame::{Frame, FrameError, Kind};
+use mosec_link::frame::{Frame, FrameError, FrameKind};
 use mosec_link::transport::{
-    CloseCode, Connection, ListenerConfig, MAX_INLINE_BYTES, QuicConnector, QuicListener, Settings, in_memory,
+    CloseCode, Connection, LinkSettings, ListenerConfig, MAX_INLINE_BYTES, QuicConnector, QuicListener,
+    in_memory,
 };
 use mosec_link::{Batch, Demand, Disposition, Item, ItemResponse, LinkError};
 use mosec_tls::{ClusterCa, Role};
@@ -22,7 +23,7 @@ use super::harness::{
 };
 use super::later_stages::add_next_stage;
 use crate::pool::credit_windows::Upstream;
-use crate::supervisor::{Replica, Shared};
+use crate::supervisor::{Replica, SupervisorsShared};
 use crate::upstream::server::serve_link;
 
 /// The upstream's end of a link, and the agent's task that serves it.
@@ -46,7 +47,7 @@ impl TestLink {
         let listener = QuicListener::bind("127.0.0.1:0".parse().unwrap(), config).unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let identity = ca.issue(Role::Gateway, "a").unwrap();
-        let connector = QuicConnector::new(identity, Settings::default()).unwrap();
+        let connector = QuicConnector::new(identity, LinkSettings::default()).unwrap();
         let (connection, served) = tokio::join!(connector.connect(&address, None), listener.accept());
         Self::serve(node, Upstream::Gateway, (connection.unwrap(), served.unwrap()))
     }
@@ -109,7 +110,7 @@ impl TestLink {
 
     /// Returns the next frame except windows and heartbeats.
     pub(super) async fn next_frame(&mut self) -> Option<Frame> {
-        self.next_except(|frame| matches!(frame.kind(), Kind::Window | Kind::Heartbeat))
+        self.next_except(|frame| matches!(frame.kind(), FrameKind::Window | FrameKind::Heartbeat))
             .await
     }
 
@@ -315,7 +316,7 @@ async fn an_upstream_that_sends_a_frame_of_agents_is_disconnected() {
     let error = within("end", link.serving).await.unwrap();
     assert_eq!(
         error,
-        LinkError::Protocol(FrameError::Unexpected(Kind::Heartbeat))
+        LinkError::Protocol(FrameError::Unexpected(FrameKind::Heartbeat))
     );
 }
 
@@ -562,7 +563,7 @@ async fn links_and_replicas_with_connections_get_the_drain_timeout_of_their_pipe
     // The streams come from a later stage on another node.
     node.pool_of(&topology, key(1, 0));
     assert!(node.agent.drain_timeout() >= Duration::from_secs(300));
-    let shared = Shared::new(&node.agent, tokio::sync::watch::channel(Arc::default()).1);
+    let shared = SupervisorsShared::new(&node.agent, tokio::sync::watch::channel(Arc::default()).1);
     let replica = Replica::new(&node.agent, &shared, &topology, key(1, 1), ReplicaId(1)).unwrap();
     assert_eq!(replica.drain_timeout, Duration::from_secs(300));
 }

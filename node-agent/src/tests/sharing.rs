@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mosec_dispatch::{Origin, Outcome};
+use mosec_dispatch::{Outcome, QueueClass};
 use mosec_types::ErrorCode;
 use mosec_types::spec::JobSpec;
 use tokio::sync::oneshot;
@@ -44,7 +44,7 @@ impl Shared {
         let requests = kinds.chars().map(|kind| {
             let (mut request, outcome) = request(0, kind.to_string().into());
             if kind == 'j' {
-                request.origin = Origin::JOB;
+                request.class = QueueClass::JOB;
             }
             self.outcomes.push(outcome);
             request

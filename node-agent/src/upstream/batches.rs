@@ -32,7 +32,7 @@ const MAX_EARLY_CANCELLATIONS: usize = 256;
 /// The batches of one link that have requests without a response.
 pub(super) struct IncomingBatches {
     link: usize,
-    state: Mutex<State>,
+    state: Mutex<BatchesState>,
     /// Size of the large responses that the link has not sent yet.
     unsent_bytes: AtomicUsize,
     /// When each of them was ready. No other lock is taken while this one is held.
@@ -55,7 +55,7 @@ impl Default for IncomingBatches {
 }
 
 #[derive(Default)]
-struct State {
+struct BatchesState {
     /// By the number of the batch.
     open: HashMap<u64, Weak<IncomingBatch>>,
     /// Batches that keep their credits although their stage has finished them.

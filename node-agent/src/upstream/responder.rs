@@ -221,7 +221,7 @@ impl ResponseSink for LinkResponder {
         }
     }
 
-    fn progress(&self, progress: job::Progress) {
+    fn progress(&self, progress: job::JobProgress) {
         // Workers limit the rate, and the response need not stay behind this frame, so `UnsentEvents` does not count it.
         let event = ItemResponse {
             last: false,

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_dispatch::retry::FailureCause;
-use mosec_dispatch::{DispatchedBatch, Origin, Payload, Request, Responder, Stream, Target, large, pin};
+use mosec_dispatch::{
+    DispatchedBatch, Payload, QueueClass, Request, Responder, StreamState, Target, large, pin,
+};
 use mosec_link::frame::{Frame, FrameError};
 use mosec_link::transport::{CloseCode, Connection, FrameSender};
 use mosec_link::{Batch, Item, LinkError};
@@ -251,7 +253,7 @@ fn handle_batch(
     let requests = (0..).zip(items).map(|(position, item)| Request {
         id: item.id,
         route: item.route,
-        origin: Origin::from_headers(&item.headers, now),
+        class: QueueClass::from_headers(&item.headers, now),
         deadline: now + item.remaining,
         arrived: now,
         headers: item.headers,
@@ -260,7 +262,7 @@ fn handle_batch(
         traced: item.traced,
         affinity: item.affinity,
         spans: Vec::new(),
-        stream: Stream::new(event_timeout(item.route)),
+        stream: StreamState::new(event_timeout(item.route)),
         responder: Responder::new(
             LinkResponder::new(incoming.clone(), position, item.traced).with_tunnels(has_tunnels),
         ),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use mosec_dispatch::{Outcome, Payload, Request, Responder, ResponseSink, StageConfig, Stream, Tunnel};
+use mosec_dispatch::{Outcome, Payload, Request, Responder, ResponseSink, StageConfig, StreamState, Tunnel};
 use mosec_telemetry::ServiceMetricsConfig;
 use mosec_types::{ErrorCode, PipelineSpec, RequestId, RouteIndex, StageIndex, StageKey};
 use pyo3::exceptions::PyRuntimeError;
@@ -143,11 +143,11 @@ impl Service {
                 headers: Bytes::new(),
                 payload: Payload::Bytes(payload.into()),
                 losses: 0,
-                origin: Default::default(),
+                class: Default::default(),
                 traced: false,
                 affinity: None,
                 spans: Vec::new(),
-                stream: Stream::new(self.spec.declared_timeout(route)),
+                stream: StreamState::new(self.spec.declared_timeout(route)),
                 responder: Responder::new(Sink(sender)),
             });
         }

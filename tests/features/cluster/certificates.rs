@@ -7,7 +7,7 @@ use std::time::Duration;
 use mosec_api::endpoint::joining_channel;
 use mosec_api::proto::StatusRequest;
 use mosec_api::proto::control_plane_client::ControlPlaneClient;
-use mosec_link::transport::{QuicConnector, Settings};
+use mosec_link::transport::{LinkSettings, QuicConnector};
 use mosec_tests::{
     Cluster, Daemon, Options, Port, TIMEOUT, assert_contains, descendants, eventually, open_ports, wait_until,
 };
@@ -145,7 +145,7 @@ async fn only_the_http_port_responds_without_a_certificate() -> anyhow::Result<(
                     }
                     Port::Udp(address) => {
                         udp_ports += 1;
-                        let connector = QuicConnector::new(&foreign, Settings::default())?;
+                        let connector = QuicConnector::new(&foreign, LinkSettings::default())?;
                         let connection = connector.connect(&address.to_string(), None).await;
                         assert!(
                             connection.is_err(),

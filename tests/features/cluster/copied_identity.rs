@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use mosec_api::proto::{StatusRequest, TopologyUpdate, WatchTopologyRequest};
 use mosec_api::{ClientConfig, ControlClient, FORWARDED_KEY, Service, endpoint};
-use mosec_link::transport::{Connection, QuicConnector, Settings};
+use mosec_link::transport::{Connection, LinkSettings, QuicConnector};
 use mosec_tests::{Cluster, TIMEOUT};
 use mosec_tls::{Identity, LiveIdentity};
 use tokio::time::timeout;
@@ -52,7 +52,7 @@ impl CopiedIdentity {
     }
 
     pub(crate) async fn link(&self, agent: &str) -> anyhow::Result<Connection> {
-        let connector = QuicConnector::new(&self.identity, Settings::default())?;
+        let connector = QuicConnector::new(&self.identity, LinkSettings::default())?;
         Ok(connector.connect(agent, None).await?)
     }
 

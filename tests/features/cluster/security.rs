@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mosec_link::frame::Frame;
-use mosec_link::transport::{QuicConnector, Settings};
+use mosec_link::transport::{LinkSettings, QuicConnector};
 use mosec_link::{Batch, Item, Payload};
 use mosec_tests::{Cluster, Options, service_manifest};
 use mosec_tls::Identity;
@@ -73,7 +73,7 @@ async fn agents_reject_batches_that_the_role_of_the_sender_does_not_allow() -> a
         let dir = format!("stolen-{role}");
         cluster.issue_certificate_to(role, "stolen", &dir)?;
         let identity = Identity::load(&cluster.dir().join(dir))?;
-        let connector = QuicConnector::new(&identity, Settings::default())?;
+        let connector = QuicConnector::new(&identity, LinkSettings::default())?;
         let mut link = connector.connect(cluster.agent_address("a"), None).await?;
         let batch = Batch {
             number: 1,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mosec_types::{PipelineName, PipelineSpec, StageIndex, StageKey};
 
-use crate::policy::batch::Limits;
+use crate::policy::batch::BatchLimits;
 use crate::policy::retry::RetryPolicy;
 
 /// A stage, as far as its dispatcher needs it.
@@ -14,7 +14,7 @@ pub struct StageConfig {
     /// Used with `name` for metrics and logs.
     pub pipeline: PipelineName,
     pub name: String,
-    pub limits: Limits,
+    pub limits: BatchLimits,
     /// Maximum number of requests in the queue.
     pub capacity: usize,
     pub retry_policy: RetryPolicy,
@@ -47,7 +47,7 @@ impl StageConfig {
             key,
             pipeline: spec.name.clone(),
             name: stage.name.clone(),
-            limits: Limits::of(stage),
+            limits: BatchLimits::of(stage),
             capacity: spec.capacity as usize,
             retry_policy: RetryPolicy::of(spec, key.stage)?,
             grace,

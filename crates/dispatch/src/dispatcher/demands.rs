@@ -6,8 +6,8 @@ use mosec_link::Room;
 use tokio::time::Instant;
 
 use super::Dispatcher;
-use super::state::{DeferredActions, State};
-use crate::policy::batch::{self, Availability, Decision};
+use super::state::{DeferredActions, DispatcherState};
+use crate::policy::batch::{self, Availability, BatchDecision};
 use crate::policy::targets::TargetId;
 use crate::policy::targets::rooms::Need;
 use crate::target::Target;
@@ -27,7 +27,12 @@ impl Dispatcher {
     }
 
     /// Reports the requests that are left after all possible batches were formed.
-    pub(super) fn report_demands(&self, state: &mut State, actions: &mut DeferredActions, now: Instant) {
+    pub(super) fn report_demands(
+        &self,
+        state: &mut DispatcherState,
+        actions: &mut DeferredActions,
+        now: Instant,
+    ) {
         if state.queue.is_empty() {
             state.targets.stop_asking_first();
         }
@@ -37,7 +42,7 @@ impl Dispatcher {
         let has_returned = state.queue.has_returned();
         let requests = match batch::decide(view, limits, Availability::Idle, now) {
             // The requests wait for others, and could not use a place yet.
-            Decision::WaitUntil(due) if !may_send_parts && !has_returned => {
+            BatchDecision::WaitUntil(due) if !may_send_parts && !has_returned => {
                 self.set_timer(state, due);
                 0
             }

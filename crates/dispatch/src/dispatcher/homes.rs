@@ -5,13 +5,13 @@ use std::ops::ControlFlow;
 use tokio::time::Instant;
 
 use super::config::StageConfig;
-use super::state::State;
-use crate::policy::batch::{self, Availability, Decision, QueueView};
-use crate::policy::queue::Place;
+use super::state::DispatcherState;
+use crate::policy::batch::{self, Availability, BatchDecision, QueueView};
+use crate::policy::queue::QueuePosition;
 use crate::policy::targets::TargetId;
 use crate::request::Request;
 
-impl State {
+impl DispatcherState {
     pub(super) fn push_by_affinity(&mut self, request: Request, batch_size: usize, now: Instant) {
         let candidates = self.targets.homes(|target| target.name());
         let home = request
@@ -25,7 +25,7 @@ impl State {
         &mut self,
         config: &StageConfig,
         now: Instant,
-    ) -> ControlFlow<Option<Instant>, (TargetId, Place)> {
+    ) -> ControlFlow<Option<Instant>, (TargetId, QueuePosition)> {
         let (targets, queue, limits) = (&self.targets, &mut self.queue.waiting, config.limits);
         queue.retain_homes(|home| targets.is_open(TargetId(home)));
         let is_idle = |id: &TargetId| targets.load(*id).in_flight < targets.load(*id).replicas;
@@ -49,7 +49,7 @@ impl State {
             };
             // Only the node knows whether the replica of a request is idle.
             match batch::decide(view, limits, Availability::Idle, now) {
-                Decision::WaitUntil(at) => due = Some(at.min(due.unwrap_or(at))),
+                BatchDecision::WaitUntil(at) => due = Some(at.min(due.unwrap_or(at))),
                 _ => return ControlFlow::Continue((id, first)),
             }
         }

@@ -28,21 +28,21 @@ use tokio::time::Instant;
 
 use self::backlog::UpstreamCredit;
 use self::config::StageConfig;
-use self::state::{DeferredActions, State};
+use self::state::{DeferredActions, DispatcherState};
 use crate::metrics::stage::{StageMetrics, StageSnapshot};
 use crate::metrics::{DispatchMetrics, Snapshot};
-use crate::policy::batch::{self, Availability, Decision, Limits};
+use crate::policy::batch::{self, Availability, BatchDecision, BatchLimits};
 use crate::policy::queue::EXPIRY_CHECK_INTERVAL;
 use crate::policy::targets::TargetId;
 use crate::request::Request;
-use crate::request::origin::Origin;
+use crate::request::class::QueueClass;
 use crate::target::{DispatchedBatch, Target};
 
 /// Queues the requests of one stage, and sends them to targets in batches.
 pub struct Dispatcher {
     config: StageConfig,
     metrics: StageMetrics,
-    state: Mutex<State>,
+    state: Mutex<DispatcherState>,
     timer: Notify,
     /// Number of batches that may still return requests. In contrast to batches in flight, this includes batches whose
     /// requests are at later stages.
@@ -56,7 +56,7 @@ impl Dispatcher {
         let labels = [config.pipeline.to_string(), config.name.clone()];
         let dispatcher = Arc::new_cyclic(|this: &Weak<Self>| Self {
             metrics: metrics.stages.add(labels, this.clone()),
-            state: Mutex::new(State::new(&config)),
+            state: Mutex::new(DispatcherState::new(&config)),
             timer: Notify::new(),
             open_batches: AtomicUsize::new(0),
             this: this.clone(),
@@ -79,9 +79,9 @@ impl Dispatcher {
 
     /// Queues a new request. If it is rejected, it is returned with the reason.
     pub fn try_submit(&self, request: Request) -> Option<(Request, ErrorCode)> {
-        self.push_unless(request, |state, origin, now| {
+        self.push_unless(request, |state, class, now| {
             state.load.count_arrivals(1);
-            state.rejection(origin, self.config.grace, now)
+            state.rejection(class, self.config.grace, now)
         })
     }
 
@@ -99,10 +99,10 @@ impl Dispatcher {
     fn push_unless(
         &self,
         request: Request,
-        rejection: impl FnOnce(&mut State, &Origin, Instant) -> Option<ErrorCode>,
+        rejection: impl FnOnce(&mut DispatcherState, &QueueClass, Instant) -> Option<ErrorCode>,
     ) -> Option<(Request, ErrorCode)> {
         let mut rejected = None;
-        self.update(|state, _, now| match rejection(state, &request.origin, now) {
+        self.update(|state, _, now| match rejection(state, &request.class, now) {
             Some(code) => {
                 self.metrics.count_rejection(code);
                 rejected = Some((request, code));
@@ -129,8 +129,8 @@ impl Dispatcher {
             for request in requests {
                 let code = if state.is_closed {
                     ErrorCode::Draining
-                } else if credit.is_none() && !state.queue.admits_processed(&request.origin) {
-                    state.overload_log.has_loss |= !request.origin.is_job;
+                } else if credit.is_none() && !state.queue.admits_processed(&request.class) {
+                    state.overload_log.has_loss |= !request.class.is_job;
                     ErrorCode::QueueFull
                 } else {
                     state.queue.push(request, now);
@@ -147,9 +147,9 @@ impl Dispatcher {
 
     /// Returns the error that [`try_submit`](Self::try_submit) would return, so that callers can reject a request before they
     /// read its body.
-    pub fn check_admission(&self, origin: &Origin) -> Option<ErrorCode> {
+    pub fn check_admission(&self, class: &QueueClass) -> Option<ErrorCode> {
         let mut state = self.state.lock();
-        let code = state.rejection(origin, self.config.grace, Instant::now())?;
+        let code = state.rejection(class, self.config.grace, Instant::now())?;
         // Draining is not counted yet, because another revision may accept the request when its body has arrived.
         if code != ErrorCode::Draining {
             state.load.count_arrivals(1);
@@ -208,7 +208,7 @@ impl Dispatcher {
         self.change_targets(|state| state.targets.remove(id));
     }
 
-    fn change_targets(&self, change: impl FnOnce(&mut State)) {
+    fn change_targets(&self, change: impl FnOnce(&mut DispatcherState)) {
         self.update(|state, _, now| {
             let was_ready = state.targets.total().replicas > 0;
             change(state);
@@ -282,7 +282,7 @@ impl Dispatcher {
     }
 
     /// Changes the state, and runs the actions that follow from the change.
-    fn update(&self, change: impl FnOnce(&mut State, &mut DeferredActions, Instant)) {
+    fn update(&self, change: impl FnOnce(&mut DispatcherState, &mut DeferredActions, Instant)) {
         let now = Instant::now();
         let mut actions = DeferredActions::default();
         {
@@ -310,7 +310,7 @@ impl Dispatcher {
     }
 
     /// Forms all batches that can be sent now, and sets the timer for the other requests.
-    fn form_batches(&self, state: &mut State, actions: &mut DeferredActions, now: Instant) {
+    fn form_batches(&self, state: &mut DispatcherState, actions: &mut DeferredActions, now: Instant) {
         if state.queue.used() == 0 {
             // No request waits for others, so the waiting time of the next batch has not started.
             state.collecting_since = None;
@@ -353,25 +353,25 @@ impl Dispatcher {
                 let limits = self.config.limits;
                 let view = state.queue.view(limits, state.batch_time.mean());
                 match batch::decide(view, limits, availability, now) {
-                    Decision::Send => {
+                    BatchDecision::Send => {
                         // The room of the target may be the rest of a batch that other upstreams have begun.
                         let may_be_cut = limits.max_requests > 1 && state.targets.has_shared();
                         with_room = may_be_cut.then(|| state.targets.pick(rand::random())).flatten();
                         let room = with_room.and_then(|id| state.targets.room(id));
-                        let fitting = Limits {
+                        let fitting = BatchLimits {
                             max_requests: limits.max_requests.min(room.unwrap_or(usize::MAX)),
                             ..limits
                         };
                         state.queue.take_batch(fitting, now, &mut actions.credits)
                     }
-                    Decision::WaitUntil(at) => {
+                    BatchDecision::WaitUntil(at) => {
                         if availability == Availability::Idle {
                             state.collecting_since.get_or_insert(now);
                         }
                         due = Some(at);
                         break;
                     }
-                    Decision::Wait => break,
+                    BatchDecision::Wait => break,
                 }
             };
             let expired = requests.extract_if(.., |request| !request.is_live(now));
@@ -443,7 +443,7 @@ impl Dispatcher {
     /// Records how long the requests of a batch have waited. `batch_wait`: see [`DispatchedBatch::collected`].
     fn record_waits(
         &self,
-        state: &mut State,
+        state: &mut DispatcherState,
         batch: &mut [Request],
         now: Instant,
         batch_wait: Option<Duration>,
@@ -471,7 +471,7 @@ impl Dispatcher {
         request.spans.push(span);
     }
 
-    fn set_timer(&self, state: &mut State, due: Instant) {
+    fn set_timer(&self, state: &mut DispatcherState, due: Instant) {
         if state.timer_due.is_none_or(|at| due < at) {
             state.timer_due = Some(due);
             self.timer.notify_one();

@@ -4,14 +4,19 @@ use mosec_types::ErrorCode;
 use tokio::time::Instant;
 
 use super::Dispatcher;
-use super::state::{DeferredActions, State};
-use crate::policy::batch::{Availability, Limits};
+use super::state::{DeferredActions, DispatcherState};
+use crate::policy::batch::{Availability, BatchLimits};
 use crate::policy::parts;
 use crate::target::DispatchedBatch;
 
 impl Dispatcher {
     /// Forms a part of the next requests. Returns false if they stay in the queue.
-    pub(super) fn form_part(&self, state: &mut State, actions: &mut DeferredActions, now: Instant) -> bool {
+    pub(super) fn form_part(
+        &self,
+        state: &mut DispatcherState,
+        actions: &mut DeferredActions,
+        now: Instant,
+    ) -> bool {
         let limits = self.config.limits;
         let is_full = state.queue.used() >= limits.max_requests;
         if state.queue.has_returned() || (is_full && state.targets.availability() != Availability::Full) {
@@ -27,7 +32,7 @@ impl Dispatcher {
         let Some(target) = part.and(state.targets.get(picked.id)).cloned() else {
             return false;
         };
-        let fitting = Limits {
+        let fitting = BatchLimits {
             max_requests: picked.room,
             ..limits
         };

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use mosec_link::Part;
+use mosec_link::PartialBatch;
 use mosec_types::{ErrorCode, SpanKind};
 use tokio::time::Instant;
 
@@ -110,7 +110,7 @@ impl Dispatcher {
         target: TargetId,
         size: usize,
         load: Load,
-        part: Option<Part>,
+        part: Option<PartialBatch>,
         is_movable: bool,
         now: Instant,
     ) -> SentBatch {

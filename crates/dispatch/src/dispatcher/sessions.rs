@@ -26,7 +26,7 @@ impl Dispatcher {
             let has_room = load.sent_ahead < self.config.capacity.div_ceil(2)
                 && state
                     .queue
-                    .admits(&request.origin, state.targets.total().sent_ahead);
+                    .admits(&request.class, state.targets.total().sent_ahead);
             if load.credits == 0 && !has_room {
                 self.metrics.count_rejection(ErrorCode::QueueFull);
                 rejected = Some((request, ErrorCode::QueueFull));

@@ -8,20 +8,20 @@ use mosec_types::recent::StageMeter;
 use mosec_types::{ErrorCode, StageKey};
 use tokio::time::Instant;
 
-use crate::dispatcher::backlog::{Backlog, UpstreamCredit};
+use crate::dispatcher::backlog::{UpstreamBacklog, UpstreamCredit};
 use crate::dispatcher::config::StageConfig;
 use crate::dispatcher::overload_log::OverloadLog;
 use crate::policy::credit::BatchTime;
 use crate::policy::load::LoadMeter;
 use crate::policy::parts::Throttle;
 use crate::policy::targets::Targets;
-use crate::request::origin::Origin;
+use crate::request::class::QueueClass;
 use crate::request::{FailureCause, Request};
 use crate::target::{DispatchedBatch, Target};
 
 #[derive(Default)]
-pub(super) struct State {
-    pub(super) queue: Backlog,
+pub(super) struct DispatcherState {
+    pub(super) queue: UpstreamBacklog,
     pub(super) targets: Targets<Arc<dyn Target>>,
     /// When the next batch started to wait for further requests although a replica was idle.
     pub(super) collecting_since: Option<Instant>,
@@ -87,10 +87,10 @@ impl DeferredActions {
     }
 }
 
-impl State {
+impl DispatcherState {
     pub(super) fn new(config: &StageConfig) -> Self {
         Self {
-            queue: Backlog::new(config),
+            queue: UpstreamBacklog::new(config),
             targets: Targets::new(config.limits.max_requests),
             // A new dispatcher accepts requests for the grace period, because its targets have yet to report windows.
             last_ready: Some(Instant::now()),
@@ -110,13 +110,18 @@ impl State {
     }
 
     /// Returns the error for a new request, or `None` if it is accepted.
-    pub(super) fn rejection(&mut self, origin: &Origin, grace: Duration, now: Instant) -> Option<ErrorCode> {
+    pub(super) fn rejection(
+        &mut self,
+        class: &QueueClass,
+        grace: Duration,
+        now: Instant,
+    ) -> Option<ErrorCode> {
         if self.is_draining() {
             Some(ErrorCode::Draining)
         } else if self.is_stopped || !self.expects_replica(grace, now) {
             Some(ErrorCode::NoReplica)
-        } else if !self.queue.admits(origin, self.targets.total().sent_ahead) {
-            self.overload_log.has_loss |= !origin.is_job;
+        } else if !self.queue.admits(class, self.targets.total().sent_ahead) {
+            self.overload_log.has_loss |= !class.is_job;
             Some(ErrorCode::QueueFull)
         } else {
             None

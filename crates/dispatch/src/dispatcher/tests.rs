@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::metrics::Snapshot as _;
-use crate::policy::batch::{DEFAULT_MAX_BYTES, Limits};
+use crate::policy::batch::{BatchLimits, DEFAULT_MAX_BYTES};
 use crate::policy::queue::EXPIRY_CHECK_INTERVAL;
 use crate::policy::retry::FailureCause;
 use crate::*;
@@ -73,7 +73,7 @@ impl Bench {
         spec.stages[0].attempts = 3;
         let mut config = StageConfig::of(&spec, KEY, GRACE).unwrap();
         config.capacity = capacity;
-        config.limits = Limits {
+        config.limits = BatchLimits {
             max_requests,
             max_bytes: DEFAULT_MAX_BYTES,
             max_wait: WAIT,
@@ -143,7 +143,7 @@ pub(crate) fn request(id: u64, responder: impl ResponseSink + 'static) -> Reques
     Request {
         id: RequestId(id),
         route: RouteIndex(0),
-        origin: Origin::default(),
+        class: QueueClass::default(),
         deadline: Instant::now() + DEADLINE,
         arrived: Instant::now(),
         headers: Bytes::new(),
@@ -152,7 +152,7 @@ pub(crate) fn request(id: u64, responder: impl ResponseSink + 'static) -> Reques
         traced: false,
         affinity: None,
         spans: Vec::new(),
-        stream: Stream::new(DEADLINE),
+        stream: StreamState::new(DEADLINE),
         responder: Responder::new(responder),
     }
 }

@@ -4,8 +4,8 @@
 //! a large result through a [`RESULT_TUNNEL`], and then a response without a payload.
 
 mod oversize;
-pub(crate) mod pace;
 mod spool;
+pub(crate) mod throttle;
 
 use std::io;
 
@@ -16,8 +16,8 @@ use mosec_types::spec::MAX_CLUSTER_REQUEST_BYTES;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 pub use self::oversize::OversizeResult;
-pub use self::pace::give_way;
 pub use self::spool::Spool;
+pub use self::throttle::give_way;
 
 /// In a pipeline with large payloads, those above this size are large. It limits the memory of a request in a gateway.
 pub const THRESHOLD_BYTES: usize = 8 << 20;

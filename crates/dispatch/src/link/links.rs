@@ -166,7 +166,7 @@ async fn use_link(
         tracing::info!(node = %node.id, address = node.address, transport, "link is up");
         let outdated = connection.outdated.clone();
         let successor = connect.successor(node.clone(), connection.sender.clone(), switches);
-        // A link that is no longer needed stays on TCP. But if its UDP stops, its last streams still need the detour.
+        // A link that is no longer needed stays on TCP. But if its UDP stops, its last streams still need the TCP fallback.
         let unneeded = if is_tcp_only { &stop.idle } else { &stop.now };
         let successor = unneeded.run_until_cancelled(successor);
         let (registry, node, stop) = (registry.clone(), node.id.clone(), stop.clone());

@@ -193,7 +193,7 @@ impl Link {
         {
             let mut batches = self.batches.lock();
             if std::mem::take(&mut batches.has_new) {
-                large::pace::record_batches();
+                large::throttle::record_batches();
             }
             for (&number, batch) in &mut batches.open {
                 let mut cancelled = Vec::new();
@@ -362,7 +362,7 @@ fn item(request: &Request, owner: &dyn BatchOwner, now: Instant) -> Item {
         losses: request.losses,
         traced: request.traced,
         affinity: request.affinity,
-        headers: request.origin.add_to_headers(&request.headers),
+        headers: request.class.add_to_headers(&request.headers),
         payload: request.payload.clone(),
     };
     if item.payload.len() > large::THRESHOLD_BYTES {

@@ -6,7 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use mosec_link::frame::{DEFAULT_MAX_BODY_BYTES, Frame};
-use mosec_link::transport::{CloseCode, Connection, ListenerConfig, QuicConnector, QuicListener, Settings};
+use mosec_link::transport::{
+    CloseCode, Connection, LinkSettings, ListenerConfig, QuicConnector, QuicListener,
+};
 use mosec_link::{Batch, Disposition, ItemResponse, LinkError, transport};
 use mosec_telemetry::MetricsRegistry;
 use mosec_tls::{ClusterCa, Role};
@@ -201,7 +203,7 @@ async fn over_loopback() -> (Connection, Connection) {
     let listener = QuicListener::bind("127.0.0.1:0".parse().unwrap(), config).unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let identity = ca.issue(Role::Gateway, "near").unwrap();
-    let connector = QuicConnector::new(identity, Settings::default()).unwrap();
+    let connector = QuicConnector::new(identity, LinkSettings::default()).unwrap();
     let (connection, agent) = tokio::join!(connector.connect(&address, None), listener.accept());
     (connection.unwrap(), agent.unwrap())
 }

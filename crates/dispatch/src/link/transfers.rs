@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use mosec_link::transport::{IncomingTunnel, TunnelStream};
+use mosec_link::transport::{IncomingTunnel, LinkTunnel};
 use mosec_link::{Item, Payload};
 use mosec_types::ErrorCode;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -15,7 +15,7 @@ use crate::request::Request;
 use crate::target::BatchOwner;
 
 /// The number of a batch, and the position of a request in it.
-type Place = (u64, u32);
+type RequestPosition = (u64, u32);
 
 impl Link {
     /// Replaces a payload above the threshold with a placeholder, if a tunnel can carry it.
@@ -39,7 +39,7 @@ impl Link {
         }
     }
 
-    async fn send_request(&self, place: Place, mut stream: TunnelStream) -> io::Result<()> {
+    async fn send_request(&self, place: RequestPosition, mut stream: LinkTunnel) -> io::Result<()> {
         stream.writer().set_priority(large::PRIORITY)?;
         let mut pieces = Pieces::new(self.inspect(place, |request| request.payload.clone())?);
         let unreadable = |error| {
@@ -58,8 +58,8 @@ impl Link {
 
     async fn receive_result(
         &self,
-        place: Place,
-        mut stream: TunnelStream,
+        place: RequestPosition,
+        mut stream: LinkTunnel,
         dir: Option<Arc<Path>>,
     ) -> io::Result<()> {
         let size = usize::try_from(stream.read_u64_le().await?).ok();
@@ -82,7 +82,7 @@ impl Link {
     }
 
     /// Returns an error if the request no longer waits for this node.
-    fn inspect<T>(&self, (batch, item): Place, look: impl FnOnce(&Request) -> T) -> io::Result<T> {
+    fn inspect<T>(&self, (batch, item): RequestPosition, look: impl FnOnce(&Request) -> T) -> io::Result<T> {
         let batches = self.batches.lock();
         match batches
             .open
@@ -95,7 +95,7 @@ impl Link {
     }
 
     /// Ends a request because of this process, and returns the error for its transfer.
-    fn fail(&self, (batch, item): Place, code: ErrorCode, text: String) -> io::Error {
+    fn fail(&self, (batch, item): RequestPosition, code: ErrorCode, text: String) -> io::Error {
         let mut batches = self.batches.lock();
         if let Some(batch) = batches.open.get_mut(&batch)
             && let Some(item @ OpenItem::Waiting(_)) = batch.items.get_mut(item as usize)

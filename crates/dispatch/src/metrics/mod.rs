@@ -8,13 +8,13 @@ use std::sync::Arc;
 use mosec_telemetry::{MetricsRegistry, saturating_i64};
 
 use self::link::LinkMetrics;
-use self::stage::Families;
+use self::stage::StageFamilies;
 use crate::outage::Outages;
 
 /// Metrics of all dispatchers of a process. Clones share them.
 #[derive(Clone)]
 pub struct DispatchMetrics {
-    pub(crate) stages: Arc<Families>,
+    pub(crate) stages: Arc<StageFamilies>,
     pub(crate) links: LinkMetrics,
     pub(crate) outages: Outages,
 }
@@ -31,7 +31,7 @@ impl DispatchMetrics {
     ///
     /// Returns an error if a metric with the same name is already registered.
     pub fn new(registry: &MetricsRegistry) -> prometheus::Result<Self> {
-        let stages = Arc::new(Families::new(registry)?);
+        let stages = Arc::new(StageFamilies::new(registry)?);
         let links = LinkMetrics::new(registry)?;
         let outages = Outages::default();
         let read = outages.clone();

@@ -23,7 +23,7 @@ const REJECTIONS: [ErrorCode; 3] = [ErrorCode::QueueFull, ErrorCode::NoReplica, 
 type Dispatchers = Arc<Mutex<Vec<([String; 2], Weak<dyn Snapshot<StageSnapshot>>)>>>;
 
 /// Metrics of all stages of a process.
-pub(crate) struct Families {
+pub(crate) struct StageFamilies {
     dispatchers: Dispatchers,
     queue_wait: Histograms,
     batch_wait: Histograms,
@@ -111,7 +111,7 @@ fn read_stages(dispatchers: &Dispatchers) -> Vec<(Vec<String>, StageSnapshot)> {
     stages.into_iter().collect()
 }
 
-impl Families {
+impl StageFamilies {
     pub(super) fn new(registry: &MetricsRegistry) -> prometheus::Result<Self> {
         let dispatchers = Dispatchers::default();
         let read = dispatchers.clone();

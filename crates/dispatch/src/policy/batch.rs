@@ -19,7 +19,7 @@ pub(crate) struct QueueView {
 
 /// Limits for the batches of a stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
+pub struct BatchLimits {
     pub max_requests: usize,
     /// Maximum number of bytes in a batch of several requests. A larger request has a batch of its own.
     pub max_bytes: usize,
@@ -28,7 +28,7 @@ pub struct Limits {
     pub batching: Batching,
 }
 
-impl Limits {
+impl BatchLimits {
     pub fn of(stage: &StageSpec) -> Self {
         Self {
             max_requests: stage.max_batch_size as usize,
@@ -39,7 +39,7 @@ impl Limits {
     }
 }
 
-/// Default of [`Limits::max_bytes`]: the maximum size of a request on a link.
+/// Default of [`BatchLimits::max_bytes`]: the maximum size of a request on a link.
 pub const DEFAULT_MAX_BYTES: usize = MAX_LINK_REQUEST_BYTES as usize;
 
 /// Availability of the best replica.
@@ -54,7 +54,7 @@ pub(crate) enum Availability {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Decision {
+pub enum BatchDecision {
     /// Send a batch now.
     Send,
     /// Decide again at this time, or when a request arrives or a credit returns.
@@ -68,26 +68,31 @@ pub enum Decision {
 /// A full batch is sent to any replica with a credit. An incomplete batch is sent to an idle replica: immediately with
 /// `Adaptive` batching, and after `max_wait` with `Window` batching. If all replicas are busy, it waits here, where
 /// further requests can join it. `Adaptive` batching limits this time.
-pub(crate) fn decide(queue: QueueView, limits: Limits, availability: Availability, now: Instant) -> Decision {
+pub(crate) fn decide(
+    queue: QueueView,
+    limits: BatchLimits,
+    availability: Availability,
+    now: Instant,
+) -> BatchDecision {
     let Some(oldest) = queue.oldest_arrival else {
-        return Decision::Wait;
+        return BatchDecision::Wait;
     };
     if availability == Availability::Full {
-        return Decision::Wait;
+        return BatchDecision::Wait;
     }
     if queue.requests >= limits.max_requests {
-        return Decision::Send;
+        return BatchDecision::Send;
     }
     let due = match (limits.batching, availability) {
         (Batching::Window, Availability::Idle) => oldest + limits.max_wait,
-        (Batching::Window, _) => return Decision::Wait,
-        (Batching::Adaptive, Availability::Idle) => return Decision::Send,
+        (Batching::Window, _) => return BatchDecision::Wait,
+        (Batching::Adaptive, Availability::Idle) => return BatchDecision::Send,
         (Batching::Adaptive, _) => latest_start(queue, limits, oldest),
     };
     if due <= now {
-        Decision::Send
+        BatchDecision::Send
     } else {
-        Decision::WaitUntil(due)
+        BatchDecision::WaitUntil(due)
     }
 }
 
@@ -95,7 +100,7 @@ pub(crate) fn decide(queue: QueueView, limits: Limits, availability: Availabilit
 ///
 /// Some replica becomes idle within the duration of a batch, so a longer wait has no use. The batch also has to finish
 /// before the nearest deadline of its requests.
-pub(super) fn latest_start(queue: QueueView, limits: Limits, oldest: Instant) -> Instant {
+pub(super) fn latest_start(queue: QueueView, limits: BatchLimits, oldest: Instant) -> Instant {
     let wait = queue
         .batch_time
         .map_or(limits.max_wait, |time| time.min(limits.max_wait));
@@ -112,8 +117,8 @@ mod tests {
     use super::Availability::{Busy, Full, Idle};
     use super::*;
 
-    fn limits(max_requests: usize, batching: Batching) -> Limits {
-        Limits {
+    fn limits(max_requests: usize, batching: Batching) -> BatchLimits {
+        BatchLimits {
             max_requests,
             max_bytes: 100,
             max_wait: Duration::from_millis(10),
@@ -135,16 +140,16 @@ mod tests {
         let some = queue(3, Some(ms(5)));
         let full = queue(4, Some(ms(5)));
         let cases = [
-            (empty, Idle, 50, Decision::Wait),
-            (some, Full, 50, Decision::Wait),
-            (full, Full, 50, Decision::Wait),
-            (full, Busy, 6, Decision::Send),
-            (full, Idle, 6, Decision::Send),
-            (queue(9, Some(ms(5))), Busy, 6, Decision::Send),
-            (some, Busy, 50, Decision::Wait),
-            (some, Idle, 6, Decision::WaitUntil(ms(15))),
-            (some, Idle, 15, Decision::Send),
-            (some, Idle, 16, Decision::Send),
+            (empty, Idle, 50, BatchDecision::Wait),
+            (some, Full, 50, BatchDecision::Wait),
+            (full, Full, 50, BatchDecision::Wait),
+            (full, Busy, 6, BatchDecision::Send),
+            (full, Idle, 6, BatchDecision::Send),
+            (queue(9, Some(ms(5))), Busy, 6, BatchDecision::Send),
+            (some, Busy, 50, BatchDecision::Wait),
+            (some, Idle, 6, BatchDecision::WaitUntil(ms(15))),
+            (some, Idle, 15, BatchDecision::Send),
+            (some, Idle, 16, BatchDecision::Send),
         ];
         for (queue, availability, at, expected) in cases {
             assert_eq!(
@@ -172,27 +177,32 @@ mod tests {
             ..some(Some(3), Some(900))
         };
         let cases = [
-            (QueueView::default(), Idle, 50, Decision::Wait),
-            (full, Full, 6, Decision::Wait),
-            (full, Busy, 6, Decision::Send),
-            (some(Some(3), Some(900)), Full, 50, Decision::Wait),
+            (QueueView::default(), Idle, 50, BatchDecision::Wait),
+            (full, Full, 6, BatchDecision::Wait),
+            (full, Busy, 6, BatchDecision::Send),
+            (some(Some(3), Some(900)), Full, 50, BatchDecision::Wait),
             // A replica is idle.
-            (some(None, None), Idle, 5, Decision::Send),
-            (some(Some(3), Some(900)), Idle, 5, Decision::Send),
+            (some(None, None), Idle, 5, BatchDecision::Send),
+            (some(Some(3), Some(900)), Idle, 5, BatchDecision::Send),
             // All replicas are busy. The batch waits for `max_wait` if batches take longer or their duration is not
             // known.
-            (some(None, Some(900)), Busy, 6, Decision::WaitUntil(ms(15))),
-            (some(Some(80), Some(900)), Busy, 6, Decision::WaitUntil(ms(15))),
-            (some(Some(80), Some(900)), Busy, 15, Decision::Send),
+            (some(None, Some(900)), Busy, 6, BatchDecision::WaitUntil(ms(15))),
+            (
+                some(Some(80), Some(900)),
+                Busy,
+                6,
+                BatchDecision::WaitUntil(ms(15)),
+            ),
+            (some(Some(80), Some(900)), Busy, 15, BatchDecision::Send),
             // It waits for the duration of a batch if this is shorter than `max_wait`.
-            (some(Some(3), Some(900)), Busy, 6, Decision::WaitUntil(ms(8))),
-            (some(Some(3), Some(900)), Busy, 8, Decision::Send),
-            (some(Some(0), Some(900)), Busy, 5, Decision::Send),
+            (some(Some(3), Some(900)), Busy, 6, BatchDecision::WaitUntil(ms(8))),
+            (some(Some(3), Some(900)), Busy, 8, BatchDecision::Send),
+            (some(Some(0), Some(900)), Busy, 5, BatchDecision::Send),
             // It is sent early enough to finish before the nearest deadline.
-            (some(None, Some(12)), Busy, 6, Decision::WaitUntil(ms(12))),
-            (some(Some(9), Some(16)), Busy, 6, Decision::WaitUntil(ms(7))),
-            (some(Some(9), Some(16)), Busy, 7, Decision::Send),
-            (some(Some(80), Some(16)), Busy, 5, Decision::Send),
+            (some(None, Some(12)), Busy, 6, BatchDecision::WaitUntil(ms(12))),
+            (some(Some(9), Some(16)), Busy, 6, BatchDecision::WaitUntil(ms(7))),
+            (some(Some(9), Some(16)), Busy, 7, BatchDecision::Send),
+            (some(Some(80), Some(16)), Busy, 5, BatchDecision::Send),
         ];
         for (queue, availability, at, expected) in cases {
             assert_eq!(
@@ -212,6 +222,6 @@ mod tests {
             oldest_arrival: Some(now),
             ..QueueView::default()
         };
-        assert_eq!(decide(queue, limits, Busy, now), Decision::Send);
+        assert_eq!(decide(queue, limits, Busy, now), BatchDecision::Send);
     }
 }

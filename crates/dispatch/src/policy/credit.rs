@@ -22,13 +22,13 @@ const MAX_PREFETCHED_TIME: Duration = Duration::from_millis(200);
 /// Limits the payloads that a slow link adds for one replica, because they wait in shared memory.
 const MAX_PREFETCHED_BYTES: usize = 32 << 20;
 
-/// [`Pace`] averages about this number of batches.
+/// [`PrefetchEstimate`] averages about this number of batches.
 const PACE_MEMORY: f64 = 32.0;
 
 /// A few quick batches say little about a model whose times vary.
 const MIN_PACE_SAMPLES: f64 = 16.0;
 
-/// [`Pace`] keeps its depth while the time of a batch is within this factor of one that has this depth.
+/// [`PrefetchEstimate`] keeps its depth while the time of a batch is within this factor of one that has this depth.
 const PACE_TOLERANCE: f64 = 1.25;
 
 /// The window of a stage whose replica starts on a node without a ready one. Requests wait for it (ADR 59).
@@ -68,7 +68,7 @@ fn depth_behind_link(batch_time: f64, link_time: f64) -> u32 {
 
 /// Compares the duration of a stage's batches on one node with the time to fetch one.
 #[derive(Debug, Default)]
-pub struct Pace {
+pub struct PrefetchEstimate {
     samples: f64,
     /// Moving averages in seconds.
     batch_time: f64,
@@ -76,7 +76,7 @@ pub struct Pace {
     prefetched: u32,
 }
 
-impl Pace {
+impl PrefetchEstimate {
     /// Records a finished batch. `link_time`: as in [`BatchOwner::link_time`](crate::BatchOwner::link_time).
     pub fn record(&mut self, batch_time: Duration, link_time: Duration, bytes: usize) {
         self.samples = (self.samples + 1.0).min(PACE_MEMORY);
@@ -238,20 +238,20 @@ mod tests {
             (500, 9_000, 16 << 20, 3),
             (500, 90_000, 64 << 20, 1),
         ] {
-            let mut pace = Pace::default();
-            pace.record(micros(batch), micros(link), bytes);
-            assert_eq!(pace.depth(), expected, "{batch} us behind {link} us");
+            let mut prefetch = PrefetchEstimate::default();
+            prefetch.record(micros(batch), micros(link), bytes);
+            assert_eq!(prefetch.depth(), expected, "{batch} us behind {link} us");
         }
     }
 
     #[test]
     fn the_depth_of_a_node_does_not_change_with_times_near_a_threshold() {
         for (first, expected) in [(5, 2), (50, 1)] {
-            let mut pace = Pace::default();
-            pace.record(Duration::from_millis(first), Duration::ZERO, 0);
+            let mut prefetch = PrefetchEstimate::default();
+            prefetch.record(Duration::from_millis(first), Duration::ZERO, 0);
             for millis in [11, 15].repeat(100) {
-                pace.record(Duration::from_millis(millis), Duration::ZERO, 0);
-                assert_eq!(pace.depth(), expected);
+                prefetch.record(Duration::from_millis(millis), Duration::ZERO, 0);
+                assert_eq!(prefetch.depth(), expected);
             }
         }
     }

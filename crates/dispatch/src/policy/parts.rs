@@ -1,16 +1,16 @@
 //! Decides how several upstreams fill one batch together (ADR 68). Pure.
 //!
-//! An upstream sends the requests of an incomplete batch early, as a [`Part`]. They spend the rest of `max_wait` at the
+//! An upstream sends the requests of an incomplete batch early, as a [`PartialBatch`]. They spend the rest of `max_wait` at the
 //! node, where the requests of other upstreams join them.
 
 use std::time::Duration;
 
-use mosec_link::Part;
+use mosec_link::PartialBatch;
 use mosec_types::StageSpec;
 use mosec_types::spec::{Batching, Delivery};
 use tokio::time::Instant;
 
-use super::batch::{self, Decision, Limits, QueueView};
+use super::batch::{self, BatchDecision, BatchLimits, QueueView};
 use super::retry::RetryPolicy;
 
 /// A node may send three windows to each upstream for each batch. With more upstreams, this would cost too much.
@@ -38,10 +38,10 @@ pub fn is_offered_to(upstreams: usize) -> bool {
 /// Decides whether an upstream sends its oldest requests as a part. `has_other_nodes`: whether several nodes have replicas.
 pub(crate) fn decide_part(
     queue: QueueView,
-    limits: Limits,
+    limits: BatchLimits,
     has_other_nodes: bool,
     now: Instant,
-) -> Option<Part> {
+) -> Option<PartialBatch> {
     let oldest = queue.oldest_arrival?;
     let is_window = limits.batching == Batching::Window && !limits.max_wait.is_zero();
     let due = if is_window {
@@ -57,38 +57,38 @@ pub(crate) fn decide_part(
     };
     let left = due.saturating_duration_since(now).min(limits.max_wait);
     // This rounds down, so that no request waits too long.
-    let wait = left.as_nanos() * u128::from(Part::MAX_WAIT) / limits.max_wait.as_nanos().max(1);
-    is_useful.then_some(Part {
+    let wait = left.as_nanos() * u128::from(PartialBatch::MAX_WAIT) / limits.max_wait.as_nanos().max(1);
+    is_useful.then_some(PartialBatch {
         wait: wait as u16,
         is_returnable: has_other_nodes,
     })
 }
 
 /// Returns when a part that reaches a node at `now` stops waiting for more requests.
-pub fn due(part: Part, limits: Limits, now: Instant) -> Instant {
-    now + limits.max_wait.saturating_mul(part.wait.into()) / u32::from(Part::MAX_WAIT)
+pub fn due(part: PartialBatch, limits: BatchLimits, now: Instant) -> Instant {
+    now + limits.max_wait.saturating_mul(part.wait.into()) / u32::from(PartialBatch::MAX_WAIT)
 }
 
 /// Decides whether a node passes its queue to a worker. `dues`: [`due`] of each request, or `None` if it was not in a part.
 pub fn decide_batch(
     requests: usize,
     dues: impl Iterator<Item = Option<Instant>>,
-    limits: Limits,
+    limits: BatchLimits,
     has_idle_worker: bool,
     now: Instant,
-) -> Decision {
+) -> BatchDecision {
     if requests >= limits.max_requests {
-        return Decision::Send;
+        return BatchDecision::Send;
     }
     // `None` is the minimum: such a request has already waited at its upstream.
     let Some(due) = dues.min().flatten() else {
-        return Decision::Send;
+        return BatchDecision::Send;
     };
     match (limits.batching, has_idle_worker) {
-        (Batching::Window, false) => Decision::Wait,
-        (Batching::Adaptive, true) => Decision::Send,
-        _ if due <= now => Decision::Send,
-        _ => Decision::WaitUntil(due),
+        (Batching::Window, false) => BatchDecision::Wait,
+        (Batching::Adaptive, true) => BatchDecision::Send,
+        _ if due <= now => BatchDecision::Send,
+        _ => BatchDecision::WaitUntil(due),
     }
 }
 
@@ -106,19 +106,25 @@ impl Throttle {
         self.stopped_until.is_none_or(|until| until <= now)
     }
 
-    pub(crate) fn record_batch(&mut self, requests: usize, limits: Limits, now: Instant) {
+    pub(crate) fn record_batch(&mut self, requests: usize, limits: BatchLimits, now: Instant) {
         if requests >= limits.max_requests {
             self.stopped_until = Some(now + limits.max_wait.max(MIN_STOP_TIME));
         }
     }
 
     /// `unfinished`: requests in all parts at the node. A few fast clients send many requests, but never fill a batch.
-    pub(crate) fn record_part(&mut self, requests: usize, unfinished: usize, limits: Limits, now: Instant) {
+    pub(crate) fn record_part(
+        &mut self,
+        requests: usize,
+        unfinished: usize,
+        limits: BatchLimits,
+        now: Instant,
+    ) {
         let sent = self.sent.add(requests, limits.max_wait, now);
         self.record_batch(sent.min(unfinished), limits, now);
     }
 
-    pub(crate) fn record_return(&mut self, limits: Limits, now: Instant) {
+    pub(crate) fn record_return(&mut self, limits: BatchLimits, now: Instant) {
         let returned = self.returned.add(1, limits.max_wait, now);
         if returned >= limits.max_requests {
             self.stopped_until = self.stopped_until.max(Some(now + limits.max_wait));
@@ -157,7 +163,7 @@ mod tests {
             let mut rng = StdRng::seed_from_u64(seed);
             let max_wait = Duration::from_micros(rng.random::<u64>() % (1 << rng.random_range(0..32)));
             let batching = [Batching::Window, Batching::Adaptive][rng.random_range(0..2)];
-            let limits = Limits {
+            let limits = BatchLimits {
                 max_requests: 8,
                 max_bytes: 100,
                 max_wait,
@@ -176,9 +182,9 @@ mod tests {
                 batch::decide(queue, limits, batch::Availability::Idle, now),
             ]
             .map(|decision| match decision {
-                Decision::Send => now,
-                Decision::WaitUntil(at) => at,
-                Decision::Wait => panic!("no timer with seed {seed}"),
+                BatchDecision::Send => now,
+                BatchDecision::WaitUntil(at) => at,
+                BatchDecision::Wait => panic!("no timer with seed {seed}"),
             });
             let rounding = max_wait / 10_000 + Duration::from_nanos(1);
             assert!((alone - rounding..=alone).contains(&shared), "seed {seed}");
@@ -188,7 +194,7 @@ mod tests {
     #[test]
     fn only_an_upstream_that_fills_batches_alone_is_throttled() {
         let max_wait = Duration::from_millis(10);
-        let limits = Limits {
+        let limits = BatchLimits {
             max_requests: 4,
             max_bytes: 100,
             max_wait,

@@ -21,14 +21,14 @@ const MAX_WAIT: Duration = Duration::from_millis(50);
 
 /// The requests that wait at a node.
 #[derive(Debug, Clone, Copy)]
-pub struct Waiting {
+pub struct WaitingWork {
     pub clients: usize,
     pub jobs: usize,
 }
 
 /// The contents of the batch that follows a batch with jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Next {
+pub enum NextBatch {
     /// At most this number of requests, with those of clients first.
     Take(usize),
     /// Decide again when a request arrives or a batch ends.
@@ -78,7 +78,13 @@ impl Sharing {
         });
     }
 
-    pub fn decide(&self, waiting: Waiting, batch_size: usize, has_idle_worker: bool, now: Instant) -> Next {
+    pub fn decide(
+        &self,
+        waiting: WaitingWork,
+        batch_size: usize,
+        has_idle_worker: bool,
+        now: Instant,
+    ) -> NextBatch {
         let mixed = self.mixed();
         // One slow batch of clients, or one small batch of jobs, says little about the model.
         let has_free_room = mixed.is_some_and(|(clients, jobs)| {
@@ -86,20 +92,20 @@ impl Sharing {
                 && 3 * clients.time.min(clients.previous_time) >= 2 * jobs.time.max(jobs.previous_time)
         });
         if waiting.clients > 0 && !has_free_room {
-            return Next::Take(waiting.clients.min(batch_size));
+            return NextBatch::Take(waiting.clients.min(batch_size));
         }
         match mixed {
             // No client could overtake jobs that a busy worker has prefetched.
-            Some(_) if !has_idle_worker => Next::Wait,
+            Some(_) if !has_idle_worker => NextBatch::Wait,
             // Clients, or the jobs that they have displaced, would otherwise start just before the next jobs arrive.
             Some((_, jobs)) if waiting.clients + waiting.jobs < batch_size => {
                 let due = jobs.end + (jobs.time / 4).min(MAX_WAIT);
                 match now < due {
-                    true => Next::WaitUntil(due),
-                    false => Next::Take(batch_size),
+                    true => NextBatch::WaitUntil(due),
+                    false => NextBatch::Take(batch_size),
                 }
             }
-            _ => Next::Take(batch_size),
+            _ => NextBatch::Take(batch_size),
         }
     }
 
@@ -131,10 +137,10 @@ mod tests {
     #[test]
     fn jobs_fill_the_batch_of_a_client_only_if_it_was_recently_not_much_quicker() {
         let now = Instant::now();
-        let waiting = Waiting { clients: 1, jobs: 8 };
+        let waiting = WaitingWork { clients: 1, jobs: 8 };
         let next = [(90, 1), (90, 31), (90, 32), (20, 1), (90, 0)]
             .map(|(millis, batches)| after(millis, batches, now).decide(waiting, 8, true, now));
-        assert_eq!(next, [8, 8, 1, 1, 1].map(Next::Take));
+        assert_eq!(next, [8, 8, 1, 1, 1].map(NextBatch::Take));
     }
 
     #[test]
@@ -144,9 +150,9 @@ mod tests {
             let mut sharing = after(20, 2, now);
             let next = [(); 2].map(|()| {
                 sharing.record_end(has_jobs, ms(millis), now);
-                sharing.decide(Waiting { clients: 1, jobs: 8 }, 8, true, now)
+                sharing.decide(WaitingWork { clients: 1, jobs: 8 }, 8, true, now)
             });
-            assert_eq!(next, [1, 8].map(Next::Take));
+            assert_eq!(next, [1, 8].map(NextBatch::Take));
         }
     }
 
@@ -168,13 +174,13 @@ mod tests {
     fn an_incomplete_batch_waits_for_a_quarter_of_the_last_one() {
         let now = Instant::now();
         let next = |millis, clients, jobs, is_idle, at| {
-            after(millis, 1, now).decide(Waiting { clients, jobs }, 8, is_idle, now + ms(at))
+            after(millis, 1, now).decide(WaitingWork { clients, jobs }, 8, is_idle, now + ms(at))
         };
-        assert_eq!(next(90, 1, 0, true, 0), Next::WaitUntil(now + ms(25)));
-        assert_eq!(next(20, 0, 1, true, 0), Next::WaitUntil(now + ms(25)));
-        assert_eq!(next(90, 0, 8, false, 25), Next::Wait);
-        assert_eq!(next(90, 1, 0, true, 25), Next::Take(8));
-        assert_eq!(next(20, 1, 0, false, 0), Next::Take(1));
+        assert_eq!(next(90, 1, 0, true, 0), NextBatch::WaitUntil(now + ms(25)));
+        assert_eq!(next(20, 0, 1, true, 0), NextBatch::WaitUntil(now + ms(25)));
+        assert_eq!(next(90, 0, 8, false, 25), NextBatch::Wait);
+        assert_eq!(next(90, 1, 0, true, 25), NextBatch::Take(8));
+        assert_eq!(next(20, 1, 0, false, 0), NextBatch::Take(1));
     }
 
     #[test]
@@ -189,10 +195,12 @@ mod tests {
                 sharing.record_end(has_jobs, ms(random.random_range(0..1000)), now);
                 now += ms(random.random_range(0..60));
                 let [clients, jobs] = [(); 2].map(|()| random.random_range(0..10));
-                let is_right = match sharing.decide(Waiting { clients, jobs }, 8, true, now) {
-                    Next::Take(most) => (clients.clamp(1, 8)..=8).contains(&most),
-                    Next::Wait => false,
-                    Next::WaitUntil(due) => has_had_clients && clients + jobs < 8 && due <= now + MAX_WAIT,
+                let is_right = match sharing.decide(WaitingWork { clients, jobs }, 8, true, now) {
+                    NextBatch::Take(most) => (clients.clamp(1, 8)..=8).contains(&most),
+                    NextBatch::Wait => false,
+                    NextBatch::WaitUntil(due) => {
+                        has_had_clients && clients + jobs < 8 && due <= now + MAX_WAIT
+                    }
                 };
                 assert!(is_right, "seed {seed}");
             }

@@ -8,9 +8,9 @@ use super::Request;
 
 /// The finished share of a job, in thousandths.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Progress(u16);
+pub struct JobProgress(u16);
 
-impl Progress {
+impl JobProgress {
     /// A worker has begun the job. It says nothing about the share.
     pub const STARTED: Self = Self(u16::MAX);
 
@@ -37,8 +37,8 @@ impl Progress {
 
 impl Request {
     /// Passes the progress of a job to its sender. Does nothing for other requests.
-    pub fn report_progress(&self, progress: Progress) {
-        if let Some(sink) = self.responder.0.as_ref().filter(|_| self.origin.is_job) {
+    pub fn report_progress(&self, progress: JobProgress) {
+        if let Some(sink) = self.responder.0.as_ref().filter(|_| self.class.is_job) {
             sink.progress(progress);
         }
     }

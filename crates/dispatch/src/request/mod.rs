@@ -1,11 +1,11 @@
 //! Hot path. A request, and the only way to respond to it.
 
+pub(crate) mod class;
 pub mod crash_check;
 pub(crate) mod fact;
 pub mod job;
 pub(crate) mod job_turn;
 pub(crate) mod late;
-pub(crate) mod origin;
 pub mod pin;
 pub mod timing;
 pub(crate) mod tunnel_response;
@@ -21,9 +21,9 @@ use tokio::time::Instant;
 use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
 
+use self::class::QueueClass;
 use self::fact::Fact;
 use self::late::Watchers;
-use self::origin::Origin;
 
 /// Time limit of a request that has a tunnel. The gateway checks itself whether data arrives.
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -41,7 +41,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> TunnelStream for T {}
 pub struct Request {
     pub id: RequestId,
     pub route: RouteIndex,
-    pub origin: Origin,
+    pub class: QueueClass,
     pub deadline: Instant,
     /// When the request arrived in the queue of the stage. `max_wait` counts from here.
     pub arrived: Instant,
@@ -56,13 +56,13 @@ pub struct Request {
     pub affinity: Option<AffinityKey>,
     /// Where the time was spent so far. Empty unless the request is traced.
     pub spans: Vec<Span>,
-    pub stream: Stream,
+    pub stream: StreamState,
     pub responder: Responder,
 }
 
 /// State of a response that arrives in parts: as events, or through a tunnel.
 #[derive(Debug, Clone)]
-pub struct Stream {
+pub struct StreamState {
     /// The timeout of the route.
     pub(crate) max_pause: Duration,
     has_events: bool,
@@ -72,7 +72,7 @@ pub struct Stream {
     watchers: Option<Box<Watchers>>,
 }
 
-impl Stream {
+impl StreamState {
     /// `max_pause`: maximum time between events. Each event extends the deadline by this time, so that the pipeline's timeout
     /// limits the pauses of a stream, not its length.
     pub fn new(max_pause: Duration) -> Self {
@@ -137,11 +137,11 @@ impl Request {
         if !self.is_live(now) {
             return false;
         }
-        if self.origin.is_job {
+        if self.class.is_job {
             // The last event is not enough, because the start may follow the only report of a worker.
             events
                 .iter()
-                .filter_map(|event| job::Progress::from_event(&event.to_bytes()))
+                .filter_map(|event| job::JobProgress::from_event(&event.to_bytes()))
                 .for_each(|progress| self.report_progress(progress));
             return true;
         }
@@ -185,7 +185,7 @@ impl Request {
 
     /// Returns whether only the gateway or a calling stage can have set [`Fact::KEY_NAME_HEADER`].
     pub fn has_trusted_key_name(&self) -> bool {
-        self.origin.call.is_some() || Fact::KeyName.is_in(&self.headers)
+        self.class.call.is_some() || Fact::KeyName.is_in(&self.headers)
     }
 
     /// Returns the number of bytes of the headers and the payload.
@@ -252,7 +252,7 @@ pub trait ResponseSink: Send + Sync {
     fn events(&self, _events: Vec<Payload>) {}
 
     /// Receives the progress of a job. Never blocks.
-    fn progress(&self, _progress: job::Progress) {}
+    fn progress(&self, _progress: job::JobProgress) {}
 
     /// Receives a connection to a replica, once for each attempt. Closes it by default.
     fn connect(&self, _tunnel: Tunnel) {}

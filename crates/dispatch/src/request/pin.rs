@@ -17,12 +17,12 @@ pub struct Owner {
     pub stage: StageKey,
     pub replica: ReplicaId,
     /// Set if the engine has `sessions`. No other process may get the request then.
-    pub process: Option<Process>,
+    pub process: Option<ProcessToken>,
 }
 
 /// One run of a replica. It names its node, because a replica that leaves is no longer in the topology.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Process {
+pub struct ProcessToken {
     /// The [`short_hash`] of the node's name.
     pub node: u32,
     pub nonce: u32,
@@ -41,7 +41,7 @@ impl Owner {
                 let number = u64::from_str_radix(digits, 16)
                     .ok()
                     .filter(|_| digits.len() == 16)?;
-                Some(Process {
+                Some(ProcessToken {
                     node: (number >> 32) as u32,
                     nonce: number as u32,
                 })

@@ -31,7 +31,7 @@ impl ResponseSink for Client {
         self.0.lock().extend(texts);
     }
 
-    fn progress(&self, progress: job::Progress) {
+    fn progress(&self, progress: job::JobProgress) {
         self.0
             .lock()
             .extend(progress.fraction().map(|it| Ok(it.to_string())));
@@ -123,10 +123,10 @@ async fn events_over_a_link_reach_the_client_and_extend_the_deadline() {
 #[tokio::test(start_paused = true)]
 async fn only_jobs_have_progress_and_it_does_not_prevent_their_retry() {
     let (mut request, client) = request();
-    request.report_progress(job::Progress::from_thousandths(100));
-    request.origin = Origin::JOB;
+    request.report_progress(job::JobProgress::from_thousandths(100));
+    request.class = QueueClass::JOB;
     for event in [
-        job::Progress::from_thousandths(400).to_event(),
+        job::JobProgress::from_thousandths(400).to_event(),
         "invalid".into(),
         vec![254; 2].into(),
     ] {
@@ -140,8 +140,8 @@ async fn only_jobs_have_progress_and_it_does_not_prevent_their_retry() {
 #[tokio::test(start_paused = true)]
 async fn progress_is_kept_if_the_start_arrives_in_the_same_frame() {
     let (mut request, client) = request();
-    request.origin = Origin::JOB;
-    let events = [job::Progress::from_thousandths(250), job::Progress::STARTED];
+    request.class = QueueClass::JOB;
+    let events = [job::JobProgress::from_thousandths(250), job::JobProgress::STARTED];
     request.events(
         Vec::from(events.map(|it| Payload::Bytes(it.to_event()))),
         Instant::now(),
@@ -152,33 +152,33 @@ async fn progress_is_kept_if_the_start_arrives_in_the_same_frame() {
 
 #[test]
 fn the_start_of_a_job_crosses_a_link_without_becoming_progress() {
-    let received = job::Progress::from_event(&job::Progress::STARTED.to_event());
-    assert_eq!(received.map(job::Progress::fraction), Some(None));
+    let received = job::JobProgress::from_event(&job::JobProgress::STARTED.to_event());
+    assert_eq!(received.map(job::JobProgress::fraction), Some(None));
 }
 
 #[test]
 fn an_origin_crosses_a_link_wherever_its_lines_stand() {
     let now = Instant::now();
-    let repeat = Origin {
+    let repeat = QueueClass {
         is_repeat: true,
-        ..Origin::JOB
+        ..QueueClass::JOB
     };
-    let likely_bad = Origin {
+    let likely_bad = QueueClass {
         is_likely_bad: true,
         ..repeat
     };
-    for origin in [
-        Origin::default(),
-        Origin::JOB,
+    for class in [
+        QueueClass::default(),
+        QueueClass::JOB,
         repeat,
         likely_bad,
-        Origin::client(Some("a")),
+        QueueClass::client(Some("a")),
     ] {
-        let call = |is_follow_up| origin.of_call(mosec_types::StageIndex(3), now, is_follow_up);
-        for origin in [origin, call(false), call(true)] {
+        let call = |is_follow_up| class.of_call(mosec_types::StageIndex(3), now, is_follow_up);
+        for class in [class, call(false), call(true)] {
             for headers in ["", "traceparent:x\n", "from:@job:a\n@query:@key:1\n"] {
-                let sent = origin.add_to_headers(&headers.into());
-                assert_eq!(Origin::from_headers(&sent, now), origin, "{sent:?}");
+                let sent = class.add_to_headers(&headers.into());
+                assert_eq!(QueueClass::from_headers(&sent, now), class, "{sent:?}");
             }
         }
     }

@@ -69,7 +69,7 @@ impl ResponseSink for TracedSink {
         self.sink.events(events);
     }
 
-    fn progress(&self, progress: job::Progress) {
+    fn progress(&self, progress: job::JobProgress) {
         self.sink.progress(progress);
     }
 

@@ -52,7 +52,7 @@ pub enum Ending {
 }
 
 #[derive(Debug)]
-pub struct Batch {
+pub struct BulkBatch {
     pub id: String,
     pub owner: String,
     pub request: BatchRequest,
@@ -74,7 +74,7 @@ pub struct Batch {
     pub failed: u64,
 }
 
-impl Batch {
+impl BulkBatch {
     /// Returns the status in OpenAI's API.
     pub fn status(&self) -> &'static str {
         match (&self.ending, self.finished) {
@@ -113,7 +113,7 @@ impl Batch {
 
 /// A batch as operators see it.
 pub(crate) struct Listed {
-    pub(crate) batch: Batch,
+    pub(crate) batch: BulkBatch,
     pub(crate) routes: Routes,
     /// The size of its results and of its copy of the input.
     pub(crate) bytes: u64,
@@ -126,7 +126,7 @@ impl Store {
         owner: &str,
         request: &BatchRequest,
         routes: &Routes,
-    ) -> Result<Option<Batch>> {
+    ) -> Result<Option<BulkBatch>> {
         let mut tx = self.db().write().await?;
         let (now, json, input) = (tx.now(), encode(request), &request.input_file);
         let sql = format!(
@@ -173,11 +173,11 @@ impl Store {
     }
 
     /// Returns a batch. One without an owner is found by anyone who has its ID.
-    pub async fn batch(&self, id: &str, owner: &str) -> Result<Option<Batch>> {
+    pub async fn batch(&self, id: &str, owner: &str) -> Result<Option<BulkBatch>> {
         first(&self.db().read(&by_id(), params![id, owner]).await?)
     }
 
-    pub async fn batches(&self, owner: &str, page: &Page) -> Result<Vec<Batch>> {
+    pub async fn batches(&self, owner: &str, page: &Page) -> Result<Vec<BulkBatch>> {
         let sql = format!("{SELECT} WHERE owner = $1 {}", page.clause());
         let rows = self
             .db()
@@ -214,7 +214,7 @@ impl Store {
     }
 
     /// Frees the results of a stopped or finished batch. The cleanup removes the batch as soon as it is finished.
-    pub(crate) async fn discard_batch(&self, batch: &Batch) -> Result<()> {
+    pub(crate) async fn discard_batch(&self, batch: &BulkBatch) -> Result<()> {
         let mut tx = self.db().write().await?;
         // A gateway of 0.3.0 may have finished it.
         mark_mended(&mut tx, batch).await?;
@@ -244,7 +244,7 @@ impl Store {
     }
 
     /// Returns the finished batch that has this error file, unless the file is deleted.
-    pub(crate) async fn batch_of_error_file(&self, id: &str, owner: &str) -> Result<Option<Batch>> {
+    pub(crate) async fn batch_of_error_file(&self, id: &str, owner: &str) -> Result<Option<BulkBatch>> {
         let file = self.file(id, owner).await?;
         let Some((batch, _kind)) = file.as_ref().and_then(|file| file.name.rsplit_once('_')) else {
             return Ok(None);
@@ -255,7 +255,7 @@ impl Store {
     /// Sets [`Routes::kept_errors`]. Does nothing if the file is already deleted, because they may then be incomplete.
     pub(crate) async fn set_kept_errors(
         &self,
-        batch: &Batch,
+        batch: &BulkBatch,
         errors: Vec<(String, u64, String)>,
     ) -> Result<()> {
         let mut tx = self.db().write().await?;
@@ -270,7 +270,7 @@ impl Store {
     }
 
     /// Lets a batch end early, unless it is already ending or finished.
-    pub async fn stop_batch(&self, id: &str, owner: &str, ending: &Ending) -> Result<Option<Batch>> {
+    pub async fn stop_batch(&self, id: &str, owner: &str, ending: &Ending) -> Result<Option<BulkBatch>> {
         let mut tx = self.db().write().await?;
         let sql = "UPDATE mosec_batches SET ending = $3, stopped = $4 \
             WHERE id = $1 AND owner IN ($2, '') AND ending IS NULL AND finished IS NULL";
@@ -283,7 +283,7 @@ impl Store {
 }
 
 /// Publishes the files of a batch that has neither parts nor jobs left, and commits.
-pub(super) async fn finish(mut tx: Tx, batch: &Batch) -> Result<()> {
+pub(super) async fn finish(mut tx: Tx, batch: &BulkBatch) -> Result<()> {
     // An operator may have discarded it since it was read.
     let Some(batch) = find(&mut tx, &batch.id, &batch.owner).await? else {
         return Ok(());
@@ -316,7 +316,7 @@ pub(super) async fn finish(mut tx: Tx, batch: &Batch) -> Result<()> {
 }
 
 /// If all lines of a retry have succeeded, notes it in the batches that they came from, which may outlast the retry.
-async fn mark_mended(tx: &mut Tx, retry: &Batch) -> Result<()> {
+async fn mark_mended(tx: &mut Tx, retry: &BulkBatch) -> Result<()> {
     if retry.ending.is_some() || retry.failed > 0 {
         return Ok(());
     }
@@ -344,7 +344,7 @@ pub(super) fn row_bytes(request: &str) -> i64 {
     files::ROW_BYTES + request.len() as i64
 }
 
-pub(super) async fn find(tx: &mut Tx, id: &str, owner: &str) -> Result<Option<Batch>> {
+pub(super) async fn find(tx: &mut Tx, id: &str, owner: &str) -> Result<Option<BulkBatch>> {
     first(&tx.query(&by_id(), params![id, owner]).await?)
 }
 
@@ -352,12 +352,12 @@ fn by_id() -> String {
     format!("{SELECT} WHERE id = $1 AND owner IN ($2, '')")
 }
 
-fn first(rows: &[Row]) -> Result<Option<Batch>> {
+fn first(rows: &[Row]) -> Result<Option<BulkBatch>> {
     rows.first().map(from_row).transpose()
 }
 
-fn from_row(row: &Row) -> Result<Batch> {
-    Ok(Batch {
+fn from_row(row: &Row) -> Result<BulkBatch> {
+    Ok(BulkBatch {
         id: row.text(0),
         owner: row.text(1),
         request: decode(row.text(2).as_bytes())?,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::batches::Batch;
+use super::batches::BulkBatch;
 use super::files::CHUNK_BYTES;
 use super::part::{decode, encode};
 use crate::sql::{Tx, params};
@@ -18,7 +18,7 @@ pub(crate) const ERROR_BYTES: u64 = 1 << 20;
 pub(crate) type Exceptions = BTreeMap<String, String>;
 
 /// Adds those of the next lines, unless they are too late in the file to be grouped.
-pub(super) async fn add(tx: &mut Tx, batch: &Batch, exceptions: &Exceptions) -> Result<()> {
+pub(super) async fn add(tx: &mut Tx, batch: &BulkBatch, exceptions: &Exceptions) -> Result<()> {
     let (file, limit) = (batch.files()[1].0, ERROR_BYTES + CHUNK_BYTES as u64);
     let sql = "SELECT id FROM mosec_files WHERE id = $1 AND expires > 0 AND bytes < $2";
     if !exceptions.is_empty() && !tx.query(sql, params![file, limit]).await?.is_empty() {
@@ -30,7 +30,7 @@ pub(super) async fn add(tx: &mut Tx, batch: &Batch, exceptions: &Exceptions) -> 
 }
 
 impl Store {
-    pub(crate) async fn exceptions(&self, batch: &Batch) -> Result<Exceptions> {
+    pub(crate) async fn exceptions(&self, batch: &BulkBatch) -> Result<Exceptions> {
         let sql = "SELECT data FROM mosec_file_chunks WHERE file = $1 AND start < 0";
         let mut all = Exceptions::new();
         for row in self.db().read(sql, params![batch.files()[1].0]).await? {

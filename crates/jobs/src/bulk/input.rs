@@ -8,8 +8,8 @@ use mosec_files::json_lines::{ReadError, Reader, Record, fields};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::part::Part;
-use super::routes::{Routes, Target};
+use super::part::LineGroup;
+use super::routes::{BulkTarget, Routes};
 
 const MAX_LINES: usize = 1_000_000;
 const MAX_ID_BYTES: usize = 512;
@@ -49,9 +49,9 @@ pub(super) fn check(
     endpoint: &str,
     routes: &Routes,
     is_wanted: impl Fn(&str) -> bool,
-    mut emit: impl FnMut(Part),
+    mut emit: impl FnMut(LineGroup),
 ) -> Vec<Problem> {
-    let (mut problems, mut part, mut ids) = (Vec::new(), Part::default(), SeenIds::new());
+    let (mut problems, mut part, mut ids) = (Vec::new(), LineGroup::default(), SeenIds::new());
     let mut number = 0;
     for (index, record) in Reader::new(Box::new(file)).enumerate() {
         let can_continue = matches!(record, Err(ReadError::Invalid { .. }));
@@ -115,7 +115,7 @@ fn parse<'a>(
     record: &'a Record,
     endpoint: &str,
     routes: &'a Routes,
-) -> Result<(String, &'a RawValue, &'a Target), Problem> {
+) -> Result<(String, &'a RawValue, &'a BulkTarget), Problem> {
     let problem = |code, field, text: &str| Problem::in_field(code, record.line, field, text);
     let string = |value: &RawValue| serde_json::from_str::<String>(value.get()).ok();
     if record.json.starts_with('[') {

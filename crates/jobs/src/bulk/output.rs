@@ -8,13 +8,13 @@ use serde_json::json;
 use super::exceptions::Exceptions;
 use super::part::encode;
 use crate::lines::FinishedLine;
-use crate::{Outcome, Response};
+use crate::{JobOutcome, JobResponse};
 
 /// Returns the ID of a request from the head of its response.
 pub(super) type FindRequestId = fn(&Bytes) -> Option<String>;
 
 #[derive(Default)]
-pub(super) struct Output {
+pub(super) struct OutputTexts {
     /// Text for the output file, and for the error file.
     pub(super) texts: [String; 2],
     /// The number of successful responses that are errors here, because they are not text.
@@ -22,8 +22,8 @@ pub(super) struct Output {
     pub(super) exceptions: Exceptions,
 }
 
-pub(super) fn render(lines: Vec<FinishedLine>, request_id: FindRequestId) -> Output {
-    let mut output = Output::default();
+pub(super) fn render(lines: Vec<FinishedLine>, request_id: FindRequestId) -> OutputTexts {
+    let mut output = OutputTexts::default();
     for line in lines {
         let error = |code, message| {
             (
@@ -34,7 +34,7 @@ pub(super) fn render(lines: Vec<FinishedLine>, request_id: FindRequestId) -> Out
         };
         let mut warning = String::new();
         let (is_error, response, error) = match &line.outcome {
-            Outcome::Response(response) => match body_of(response) {
+            JobOutcome::Response(response) => match body_of(response) {
                 Some((body, cause)) => {
                     let exception = response
                         .exception()
@@ -59,12 +59,12 @@ pub(super) fn render(lines: Vec<FinishedLine>, request_id: FindRequestId) -> Out
                     )
                 }
             },
-            Outcome::Cancelled => error("batch_cancelled", "the request was cancelled before it finished"),
-            Outcome::Expired => error(
+            JobOutcome::Cancelled => error("batch_cancelled", "the request was cancelled before it finished"),
+            JobOutcome::Expired => error(
                 "batch_expired",
                 "the completion window ended before the request finished",
             ),
-            Outcome::Interrupted => error(
+            JobOutcome::Interrupted => error(
                 "job_interrupted",
                 "the request was interrupted, and has no attempt left",
             ),
@@ -82,7 +82,7 @@ pub(super) fn render(lines: Vec<FinishedLine>, request_id: FindRequestId) -> Out
 
 /// Returns JSON as it is spelled, other text as a string or an error object, and `None` for a binary result. A string may
 /// come with a warning.
-fn body_of(response: &Response) -> Option<(String, Option<&'static str>)> {
+fn body_of(response: &JobResponse) -> Option<(String, Option<&'static str>)> {
     let body = &response.message.body;
     match str::from_utf8(body) {
         Ok(text) if is_json(text) => Some((on_one_line(text), None)),

@@ -4,7 +4,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::routes::Target;
+use super::routes::BulkTarget;
 use crate::{Error, Result};
 
 /// Few, because the lines of a part are queued together, and other batches wait behind them.
@@ -12,7 +12,7 @@ pub(super) const PART_LINES: u64 = 25;
 const PART_BYTES: usize = 128 << 10;
 
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Part {
+pub(super) struct LineGroup {
     pub(super) routes: Vec<RouteLines>,
     pub(super) lines: u64,
     #[serde(skip)]
@@ -28,8 +28,8 @@ pub(super) struct RouteLines {
     pub(super) lines: Vec<(u64, String, Box<RawValue>)>,
 }
 
-impl Part {
-    pub(super) fn push(&mut self, target: &Target, index: u64, custom_id: String, body: &RawValue) {
+impl LineGroup {
+    pub(super) fn push(&mut self, target: &BulkTarget, index: u64, custom_id: String, body: &RawValue) {
         self.bytes += custom_id.len() + body.get().len();
         self.add(RouteLines {
             route: target.route.clone(),

@@ -7,24 +7,24 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::task::spawn_blocking;
 
-use super::batches::{self, Batch, Ending};
+use super::batches::{self, BulkBatch, Ending};
 use super::exceptions::{self, Exceptions};
+use super::feed_policy::{BulkProgress, FeedPolicy, MAX_PAUSE, MAX_QUEUED, pause_until};
 use super::files;
 use super::output::{self, FindRequestId};
-use super::pace::{MAX_PAUSE, MAX_QUEUED, Pace, Progress, pause_until};
-use super::part::{Part, decode};
+use super::part::{LineGroup, decode};
 use crate::counters::{self, Counter};
-use crate::lines::{self, FinishedLine, Line};
+use crate::lines::{self, BulkLine, FinishedLine};
 use crate::sql::{Tx, params};
-use crate::{Error, Message, NewJob, Outcome, Result, Store};
+use crate::{Error, JobOutcome, Message, NewJob, Result, Store};
 
 /// Limits for one transaction. It has at least one part.
 const STEP_LINES: u64 = 500;
 const STEP_BYTES: u64 = 2 << 20;
 const FEW_LINES: u64 = 16;
 
-/// An [`output::Output`] whose texts can be sent ahead of their statements.
-struct Output {
+/// An [`output::OutputTexts`] whose texts can be sent ahead of their statements.
+struct PendingOutput {
     texts: [Bytes; 2],
     binary: i64,
     exceptions: Exceptions,
@@ -34,7 +34,7 @@ pub struct Pump {
     store: Store,
     request_id: FindRequestId,
     slots: Box<dyn Fn(&str) -> usize + Send + Sync>,
-    paces: HashMap<String, Pace>,
+    paces: HashMap<String, FeedPolicy>,
 }
 
 impl Pump {
@@ -70,7 +70,9 @@ impl Pump {
         let open = u32::try_from(rows.len()).unwrap_or(u32::MAX);
         for row in rows {
             let id = row.text(0);
-            let mut pace = previous.remove(&id).unwrap_or_else(|| Pace::new(Instant::now()));
+            let mut pace = previous
+                .remove(&id)
+                .unwrap_or_else(|| FeedPolicy::new(Instant::now()));
             // A cancelled batch must not finish a long pause first.
             if pace.due <= Instant::now() || row.opt_int(2).is_some() {
                 // One damaged batch must not stop the others.
@@ -85,20 +87,20 @@ impl Pump {
         failure.map_or(Ok(pause_until(due, Instant::now())), Err)
     }
 
-    async fn step(&self, id: &str, owner: &str, pace: &mut Pace, now: i64) -> Result<Progress> {
+    async fn step(&self, id: &str, owner: &str, pace: &mut FeedPolicy, now: i64) -> Result<BulkProgress> {
         let Some(batch) = &self.store.batch(id, owner).await? else {
-            return Ok(Progress::None);
+            return Ok(BulkProgress::None);
         };
         let finished = batch.succeeded + batch.failed;
         match batch.ending {
             None if now >= batch.expires => drop(self.store.stop_batch(id, owner, &Ending::Expired).await?),
-            None if batch.started.is_none() => return Ok(Progress::CaughtUp),
+            None if batch.started.is_none() => return Ok(BulkProgress::CaughtUp),
             _ if batch.unfed() == 0 && batch.written == batch.fed => {
                 batches::finish(self.store.db().write().await?, batch).await?
             }
             // Transactions for single results would hold up the claims of the last lines.
             None if batch.unfed() == 0 && finished < batch.fed && finished < batch.written + FEW_LINES => {
-                return Ok(Progress::None);
+                return Ok(BulkProgress::None);
             }
             None if batch.unfed() == 0 => return self.collect(batch).await,
             None => return self.refill(batch, pace).await,
@@ -107,14 +109,14 @@ impl Pump {
                 let mut tx = self.store.db().write().await?;
                 lines::end(&mut tx, id, outcome_of(batch)).await?;
                 tx.commit().await?;
-                return Ok(self.collect(batch).await?.max(Progress::CaughtUp));
+                return Ok(self.collect(batch).await?.max(BulkProgress::CaughtUp));
             }
         }
-        Ok(Progress::HasMore)
+        Ok(BulkProgress::HasMore)
     }
 
     /// Adds lines and collects results, if the queue of the batch is short.
-    async fn refill(&self, batch: &Batch, pace: &mut Pace) -> Result<Progress> {
+    async fn refill(&self, batch: &BulkBatch, pace: &mut FeedPolicy) -> Result<BulkProgress> {
         // The range leaves out the results that wait behind a slow line.
         let sql = "SELECT count(CASE WHEN status = 'queued' THEN 1 END) FROM mosec_jobs WHERE batch = $1 AND line >= $2";
         let from = batch.fed.saturating_sub(2 * MAX_QUEUED).max(batch.written);
@@ -127,16 +129,16 @@ impl Pump {
         pace.round_trip = self.store.round_trip();
         let wanted = pace.wanted(finished, slots, queued, Instant::now());
         if pace.can_postpone(wanted, queued) {
-            return Ok(Progress::None);
+            return Ok(BulkProgress::None);
         }
         let fed = self.feed(batch, pace, wanted.min(batch.unfed())).await?;
         Ok(fed.max(self.collect(batch).await?))
     }
 
     /// Turns the next parts into jobs.
-    async fn feed(&self, batch: &Batch, pace: &mut Pace, wanted: u64) -> Result<Progress> {
+    async fn feed(&self, batch: &BulkBatch, pace: &mut FeedPolicy, wanted: u64) -> Result<BulkProgress> {
         if wanted == 0 {
-            return Ok(Progress::None);
+            return Ok(BulkProgress::None);
         }
         let part = self.read_parts(batch, wanted.min(STEP_LINES)).await?;
         let mut bodies = Vec::new();
@@ -151,7 +153,7 @@ impl Pump {
         let mut tx = self.store.db().write_large(&bodies).await?;
         let mut bodies = bodies.into_iter();
         if !take_parts(&mut tx, batch, &part).await? {
-            return Ok(Progress::None);
+            return Ok(BulkProgress::None);
         }
         pace.is_mixed = part.routes.len() > 1;
         for group in part.routes {
@@ -170,7 +172,7 @@ impl Pump {
                 .lines
                 .into_iter()
                 .zip(&mut bodies)
-                .map(|((number, custom_id, _), body)| Line {
+                .map(|((number, custom_id, _), body)| BulkLine {
                     number,
                     custom_id,
                     body,
@@ -181,27 +183,27 @@ impl Pump {
         tx.commit().await?;
         self.store.wake();
         Ok(if part.lines < wanted {
-            Progress::HasMore
+            BulkProgress::HasMore
         } else {
-            Progress::CaughtUp
+            BulkProgress::CaughtUp
         })
     }
 
     /// Moves the results before the first unfinished line to the files.
-    async fn collect(&self, batch: &Batch) -> Result<Progress> {
+    async fn collect(&self, batch: &BulkBatch) -> Result<BulkProgress> {
         if batch.succeeded + batch.failed == batch.written {
-            return Ok(Progress::None);
+            return Ok(BulkProgress::None);
         }
         let finished = lines::finished(self.store.db(), &batch.id).await?;
         if finished.first().is_none_or(|line| line.number != batch.written) {
-            return Ok(Progress::None);
+            return Ok(BulkProgress::None);
         }
         let count = finished.len() as u64;
         let output = self.render(finished).await?;
         let is_large = count >= STEP_LINES / 2 || output.texts[0].len() as u64 >= STEP_BYTES / 4;
         let mut tx = self.store.db().write_large(&output.texts).await?;
         if !write(&mut tx, batch, count, output).await? {
-            return Ok(Progress::None);
+            return Ok(BulkProgress::None);
         }
         lines::delete(&mut tx, &batch.id, batch.written + count - 1).await?;
         match batch.unfed() == 0 && batch.written + count == batch.fed {
@@ -212,14 +214,14 @@ impl Pump {
             false => tx.commit().await?,
         }
         Ok(if is_large {
-            Progress::HasMore
+            BulkProgress::HasMore
         } else {
-            Progress::CaughtUp
+            BulkProgress::CaughtUp
         })
     }
 
     /// Removes the next parts of a stopped batch. If it had started, their lines go to the error file.
-    async fn skip(&self, batch: &Batch) -> Result<()> {
+    async fn skip(&self, batch: &BulkBatch) -> Result<()> {
         let part = self.read_parts(batch, 10 * STEP_LINES).await?;
         let mut skipped = Vec::new();
         for (number, custom_id, _) in part
@@ -247,7 +249,7 @@ impl Pump {
     }
 
     /// Returns the parts that contain the next lines, as one.
-    async fn read_parts(&self, batch: &Batch, lines: u64) -> Result<Part> {
+    async fn read_parts(&self, batch: &BulkBatch, lines: u64) -> Result<LineGroup> {
         let sql = "SELECT data FROM mosec_batch_parts WHERE batch = $1 AND start IN (SELECT start FROM (\
             SELECT start, CAST(sum(length(data)) OVER (ORDER BY start) - length(data) AS BIGINT) AS earlier \
             FROM mosec_batch_parts WHERE batch = $1 AND start >= $2 AND start < $3) AS sizes WHERE earlier < $4) ORDER BY start";
@@ -257,9 +259,9 @@ impl Pump {
             .read(sql, params![&batch.id, batch.fed, batch.fed + lines, STEP_BYTES])
             .await?;
         let join = move || {
-            let mut all = Part::default();
+            let mut all = LineGroup::default();
             for row in rows {
-                decode::<Part>(&row.bytes(0))?
+                decode::<LineGroup>(&row.bytes(0))?
                     .routes
                     .into_iter()
                     .for_each(|group| all.add(group));
@@ -269,12 +271,12 @@ impl Pump {
         spawn_blocking(join).await.map_err(Error::query)?
     }
 
-    async fn render(&self, lines: Vec<FinishedLine>) -> Result<Output> {
+    async fn render(&self, lines: Vec<FinishedLine>) -> Result<PendingOutput> {
         let request_id = self.request_id;
         let output = spawn_blocking(move || output::render(lines, request_id))
             .await
             .map_err(Error::query)?;
-        Ok(Output {
+        Ok(PendingOutput {
             texts: output.texts.map(Bytes::from),
             binary: output.binary,
             exceptions: output.exceptions,
@@ -283,7 +285,7 @@ impl Pump {
 }
 
 /// Deletes the parts that were read. Returns `false` if another gateway was faster.
-async fn take_parts(tx: &mut Tx, batch: &Batch, part: &Part) -> Result<bool> {
+async fn take_parts(tx: &mut Tx, batch: &BulkBatch, part: &LineGroup) -> Result<bool> {
     let range = || params![&batch.id, batch.fed, batch.fed + part.lines];
     let sql = "UPDATE mosec_batches SET fed = $3 WHERE id = $1 AND fed = $2 RETURNING id";
     if tx.query(sql, range()).await?.is_empty() {
@@ -301,7 +303,7 @@ async fn take_parts(tx: &mut Tx, batch: &Batch, part: &Part) -> Result<bool> {
 }
 
 /// Appends the results of the next lines. Returns `false` if another gateway was faster.
-async fn write(tx: &mut Tx, batch: &Batch, lines: u64, output: Output) -> Result<bool> {
+async fn write(tx: &mut Tx, batch: &BulkBatch, lines: u64, output: PendingOutput) -> Result<bool> {
     let sql = "UPDATE mosec_batches SET written = $3 WHERE id = $1 AND written = $2 RETURNING id";
     if tx
         .query(sql, params![&batch.id, batch.written, batch.written + lines])
@@ -319,9 +321,9 @@ async fn write(tx: &mut Tx, batch: &Batch, lines: u64, output: Output) -> Result
     Ok(true)
 }
 
-fn outcome_of(stopped: &Batch) -> Outcome {
+fn outcome_of(stopped: &BulkBatch) -> JobOutcome {
     match stopped.ending {
-        Some(Ending::Expired) => Outcome::Expired,
-        _ => Outcome::Cancelled,
+        Some(Ending::Expired) => JobOutcome::Expired,
+        _ => JobOutcome::Cancelled,
     }
 }

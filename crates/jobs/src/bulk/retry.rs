@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
 
-use super::batches::{Batch, BatchRequest};
+use super::batches::{BatchRequest, BulkBatch};
 use super::part::{decode, encode};
 use super::routes::Routes;
 use crate::sql::params;
@@ -23,7 +23,11 @@ impl LineIds {
 
 impl Store {
     /// Returns the ID of the new batch, or the reason why there is none.
-    pub(crate) async fn retry_batch(&self, batch: &Batch, routes: &Routes) -> Result<Result<String, String>> {
+    pub(crate) async fn retry_batch(
+        &self,
+        batch: &BulkBatch,
+        routes: &Routes,
+    ) -> Result<Result<String, String>> {
         let mut request = BatchRequest {
             retry_of: Some(batch.id.clone()),
             ..batch.request.clone()
@@ -71,7 +75,7 @@ impl Store {
     /// Visits the lines in about the first `bytes` of the error file.
     pub(crate) async fn read_failed_lines(
         &self,
-        batch: &Batch,
+        batch: &BulkBatch,
         bytes: u64,
         mut visit: impl FnMut(Value),
     ) -> Result<()> {

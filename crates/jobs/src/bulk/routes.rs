@@ -13,9 +13,9 @@ pub struct Routes {
     /// The model in the endpoint's query, for lines that name none.
     pub default_model: Option<String>,
     /// `None` for a model that takes no jobs from the owner of the batch.
-    pub by_model: BTreeMap<String, Option<Target>>,
+    pub by_model: BTreeMap<String, Option<BulkTarget>>,
     /// For lines with another model, or without one.
-    pub other: Option<Target>,
+    pub other: Option<BulkTarget>,
     /// The retry in which the last failed lines of the batch have succeeded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mended_by: Option<String>,
@@ -25,7 +25,7 @@ pub struct Routes {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Target {
+pub struct BulkTarget {
     pub route: String,
     /// The head of each request.
     pub head: Vec<u8>,
@@ -37,7 +37,7 @@ impl Routes {
         self.other.is_none() && self.by_model.values().all(Option::is_none)
     }
 
-    pub(crate) fn targets(&self) -> impl Iterator<Item = &Target> {
+    pub(crate) fn targets(&self) -> impl Iterator<Item = &BulkTarget> {
         self.by_model.values().chain([&self.other]).flatten()
     }
 
@@ -66,7 +66,7 @@ impl Routes {
     }
 
     /// An error is a text for the client. It does not reveal the models of other keys.
-    pub(super) fn find(&self, model: Option<&str>) -> Result<&Target, String> {
+    pub(super) fn find(&self, model: Option<&str>) -> Result<&BulkTarget, String> {
         let model = model.or(self.default_model.as_deref());
         let target = model
             .and_then(|name| self.by_model.get(name))

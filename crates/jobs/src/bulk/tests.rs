@@ -9,7 +9,7 @@ use super::*;
 use crate::counters::{self, Counter};
 use crate::sql::params;
 use crate::testing::each_store;
-use crate::{Message, Response, Store};
+use crate::{JobResponse, Message, Store};
 
 const HOUR_MS: i64 = 3_600_000;
 
@@ -27,7 +27,7 @@ fn routes() -> Routes {
     let by_model = ["0", "1"].map(|name| {
         (
             name.into(),
-            Some(Target {
+            Some(BulkTarget {
                 route: name.into(),
                 head: Vec::new(),
                 max_attempts: 3,
@@ -40,7 +40,7 @@ fn routes() -> Routes {
     }
 }
 
-async fn create(store: &Store, text: &str) -> Result<Batch> {
+async fn create(store: &Store, text: &str) -> Result<BulkBatch> {
     let mut upload = store.upload("key", 0).await?;
     upload.write(text.as_bytes()).await?;
     let file = upload
@@ -60,7 +60,7 @@ async fn create(store: &Store, text: &str) -> Result<Batch> {
 }
 
 /// Lets two new gateways take a step at the same time. One dies after a random time.
-async fn turn(store: &Store, batch: &Batch, random: &mut SmallRng) -> Result<Batch> {
+async fn turn(store: &Store, batch: &BulkBatch, random: &mut SmallRng) -> Result<BulkBatch> {
     let [mut one, mut other] = [(); 2].map(|()| Pump::new(store.clone(), |_| None, |_| 1));
     let lifetime = Duration::from_millis(random.random_range(0..20));
     tokio::join!(tokio::time::timeout(lifetime, one.turn()), other.turn()).1?;
@@ -74,7 +74,9 @@ async fn echo(store: &Store, random: &mut SmallRng) -> Result<()> {
             body: claim.request.body,
             ..Message::default()
         };
-        store.finish(&claim.hold, Response { code: 200, message }).await?;
+        store
+            .finish(&claim.hold, JobResponse { code: 200, message })
+            .await?;
     }
     Ok(())
 }

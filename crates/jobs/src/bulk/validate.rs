@@ -7,9 +7,9 @@ use bytes::{Buf as _, Bytes};
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 
-use super::batches::{self, Batch, Ending, RETRY_MARK};
+use super::batches::{self, BulkBatch, Ending, RETRY_MARK};
 use super::input::{self, Problem};
-use super::part::{Part, decode, encode};
+use super::part::{LineGroup, decode, encode};
 use super::routes::Routes;
 use crate::counters::{self, Counter};
 use crate::sql::params;
@@ -30,7 +30,7 @@ struct EncodedPart {
 
 impl Store {
     /// Returns the oldest new batch whose file no gateway is checking.
-    pub async fn next_new_batch(&self) -> Result<Option<Batch>> {
+    pub async fn next_new_batch(&self) -> Result<Option<BulkBatch>> {
         let select = format!(
             "SELECT id FROM mosec_batches WHERE {IS_VALIDATING} AND last_check % {RETRY_MARK} < $1 ORDER BY created LIMIT 1"
         );
@@ -55,11 +55,11 @@ impl Store {
 
     /// Checks the file of a batch, which then starts or fails. Cancel-safe.
     #[inline(never)] // compiles the future once, with the options of this crate (ADR 30)
-    pub fn validate_batch<'a>(&'a self, batch: &'a Batch) -> BoxFuture<'a, Result<()>> {
+    pub fn validate_batch<'a>(&'a self, batch: &'a BulkBatch) -> BoxFuture<'a, Result<()>> {
         Box::pin(self.validate(batch))
     }
 
-    async fn validate(&self, batch: &Batch) -> Result<()> {
+    async fn validate(&self, batch: &BulkBatch) -> Result<()> {
         let sql = format!("SELECT routes FROM mosec_batches WHERE id = $1 AND {IS_VALIDATING}");
         let Some(row) = self.db().read(&sql, params![&batch.id]).await?.pop() else {
             return Ok(());
@@ -123,7 +123,7 @@ impl Store {
         self.end_validation(batch, &routes, problems).await
     }
 
-    async fn end_validation(&self, batch: &Batch, routes: &Routes, problems: Vec<Problem>) -> Result<()> {
+    async fn end_validation(&self, batch: &BulkBatch, routes: &Routes, problems: Vec<Problem>) -> Result<()> {
         let mut tx = self.db().write().await?;
         let (change, values) = match problems.is_empty() {
             true => ("started = $2", params![&batch.id, tx.now(), encode(routes)]),
@@ -216,7 +216,7 @@ struct Groups {
 }
 
 impl Groups {
-    fn add(&mut self, part: &Part) {
+    fn add(&mut self, part: &LineGroup) {
         let lines_by_route = part
             .routes
             .iter()

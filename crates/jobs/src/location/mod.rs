@@ -14,10 +14,10 @@ use crate::error::{Error, Result};
 
 /// The path of a SQLite file, or the URL of a PostgreSQL database. It is displayed without credentials.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Location(pub(crate) Kind);
+pub struct Location(pub(crate) StoreKind);
 
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum StoreKind {
     Sqlite(PathBuf),
     Postgres(Box<Servers>),
 }
@@ -26,8 +26,8 @@ impl Location {
     /// Returns the path of a SQLite file.
     pub fn path(&self) -> Option<&Path> {
         match &self.0 {
-            Kind::Sqlite(path) => Some(path),
-            Kind::Postgres(..) => None,
+            StoreKind::Sqlite(path) => Some(path),
+            StoreKind::Postgres(..) => None,
         }
     }
 }
@@ -35,7 +35,7 @@ impl Location {
 impl From<PathBuf> for Location {
     fn from(path: PathBuf) -> Self {
         // SQLite gives a special meaning to relative names such as `:memory:`.
-        Self(Kind::Sqlite(std::path::absolute(&path).unwrap_or(path)))
+        Self(StoreKind::Sqlite(std::path::absolute(&path).unwrap_or(path)))
     }
 }
 
@@ -52,7 +52,7 @@ impl FromStr for Location {
             Some(("postgres" | "postgresql", rest)) => {
                 let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
                 let servers = Servers::parse(rest, &variable).map_err(Error::Location)?;
-                Ok(Self(Kind::Postgres(Box::new(servers))))
+                Ok(Self(StoreKind::Postgres(Box::new(servers))))
             }
             None if !text.is_empty() && !resembles_url => Ok(PathBuf::from(text).into()),
             _ => Err(Error::Location(
@@ -65,8 +65,8 @@ impl FromStr for Location {
 impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let config = match &self.0 {
-            Kind::Sqlite(path) => return write!(f, "{}", path.display()),
-            Kind::Postgres(servers) => &servers.hosts[0],
+            StoreKind::Sqlite(path) => return write!(f, "{}", path.display()),
+            StoreKind::Postgres(servers) => &servers.hosts[0],
         };
         let host = match config.get_hosts().first() {
             Some(Host::Tcp(name)) => name.as_str(),
@@ -122,7 +122,7 @@ mod tests {
                 .parse()
                 .unwrap();
             assert_eq!(location.to_string(), "postgresql://db:6432/jobs");
-            let Kind::Postgres(servers) = location.0 else {
+            let StoreKind::Postgres(servers) = location.0 else {
                 panic!("{query}")
             };
             let config = &servers.hosts[0];

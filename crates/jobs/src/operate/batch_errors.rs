@@ -3,9 +3,9 @@
 use serde_json::Value;
 
 use super::errors::{self, ErrorGroup, merge_errors};
-use super::ids::Kind;
-use super::messages::Item;
-use crate::bulk::{Batch, ERROR_BYTES, Listed};
+use super::ids::IdKind;
+use super::messages::ListedItem;
+use crate::bulk::{BulkBatch, ERROR_BYTES, Listed};
 use crate::{Result, Store};
 
 const MAX_GROUPS: usize = 100;
@@ -30,7 +30,7 @@ impl Store {
 pub(super) async fn group_errors(
     store: &Store,
     Listed { batch, routes, .. }: &Listed,
-    item: &Item,
+    item: &ListedItem,
 ) -> Result<Vec<ErrorGroup>> {
     let is_deleted =
         batch.finished.is_some() && store.file(batch.files()[1].0, &batch.owner).await?.is_none();
@@ -59,7 +59,7 @@ pub(super) async fn group_errors(
     Ok(groups)
 }
 
-async fn read_groups(store: &Store, batch: &Batch, limit: usize) -> Result<Vec<ErrorGroup>> {
+async fn read_groups(store: &Store, batch: &BulkBatch, limit: usize) -> Result<Vec<ErrorGroup>> {
     let (mut groups, exceptions) = (Vec::new(), store.exceptions(batch).await?);
     let add = |line: Value| {
         let id = line["id"].as_str().unwrap_or_default();
@@ -75,7 +75,7 @@ async fn read_groups(store: &Store, batch: &Batch, limit: usize) -> Result<Vec<E
 fn group(error: String, count: u64, example: &str) -> ErrorGroup {
     ErrorGroup {
         error,
-        kind: Kind::Batch,
+        kind: IdKind::Batch,
         count,
         example: example.to_owned(),
     }

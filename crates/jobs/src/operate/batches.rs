@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use super::batch_errors::group_errors;
 use super::errors::one_line;
-use super::ids::{Kind, shorten};
-use super::messages::{Action, Answer, Item, Lines};
+use super::ids::{IdKind, shorten};
+use super::messages::{Action, Answer, Lines, ListedItem};
 use super::selection::{Selection, parse_queue};
-use crate::bulk::{Batch, Ending, Listed, Routes};
+use crate::bulk::{BulkBatch, Ending, Listed, Routes};
 use crate::{Result, Status, Store};
 
 const PAGE: usize = 100;
@@ -48,7 +48,7 @@ pub(super) async fn run(store: &Store, selection: &Selection<'_>) -> Result<Answ
 }
 
 /// Unlike in OpenAI's API, a batch has failed if one of its lines has, because it needs attention.
-fn state(batch: &Batch, routes: &Routes) -> Status {
+fn state(batch: &BulkBatch, routes: &Routes) -> Status {
     match (&batch.ending, batch.started, batch.finished) {
         (Some(Ending::Cancelled), ..) => Status::Cancelled,
         (_, None, None) => Status::Queued,
@@ -59,14 +59,14 @@ fn state(batch: &Batch, routes: &Routes) -> Status {
     }
 }
 
-fn describe(Listed { batch, routes, bytes }: &Listed) -> Item {
+fn describe(Listed { batch, routes, bytes }: &Listed) -> ListedItem {
     let (pipelines, mut paths): (BTreeSet<_>, BTreeSet<_>) = routes
         .targets()
         .filter_map(|target| parse_queue(&target.route))
         .unzip();
-    Item {
+    ListedItem {
         id: batch.id.clone(),
-        kind: Kind::Batch,
+        kind: IdKind::Batch,
         state: Some(state(batch, routes)),
         pipelines: Vec::from_iter(pipelines),
         route: paths
@@ -90,7 +90,7 @@ fn describe(Listed { batch, routes, bytes }: &Listed) -> Item {
         expires_unix_ms: batch
             .finished
             .map_or(batch.expires, |end| end.saturating_add(batch.request.keep_ms)),
-        ..Item::default()
+        ..ListedItem::default()
     }
 }
 

@@ -6,8 +6,8 @@ use mosec_types::text::{first_bytes, sanitize};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::ids::Kind;
-use crate::Outcome;
+use super::ids::IdKind;
+use crate::JobOutcome;
 
 const MAX_TEXT_BYTES: usize = 300;
 
@@ -15,7 +15,7 @@ const MAX_TEXT_BYTES: usize = 300;
 pub struct ErrorGroup {
     pub error: String,
     /// For batches, `count` is the number of lines.
-    pub kind: Kind,
+    pub kind: IdKind,
     pub count: u64,
     /// The ID of one job or line.
     pub example: String,
@@ -34,16 +34,16 @@ pub fn merge_errors(groups: &mut Vec<ErrorGroup>) {
     groups.sort_by_key(|group| Reverse(group.count));
 }
 
-pub(super) fn of_job(outcome: &Outcome) -> String {
+pub(super) fn of_job(outcome: &JobOutcome) -> String {
     match outcome {
-        Outcome::Response(response) => {
+        JobOutcome::Response(response) => {
             let text = String::from_utf8_lossy(&response.message.body);
             let message =
                 serde_json::from_str(&text).map_or_else(|_| text.to_string(), |json| message_in(&json));
             join(&format!("{} {message}", response.code), response.exception())
         }
-        Outcome::Expired => "the job expired before it was finished".into(),
-        Outcome::Cancelled | Outcome::Interrupted => {
+        JobOutcome::Expired => "the job expired before it was finished".into(),
+        JobOutcome::Cancelled | JobOutcome::Interrupted => {
             "the job was interrupted, and has no attempt left".into()
         }
     }

@@ -1,8 +1,8 @@
 //! Operations on uploaded files. They belong to no pipeline.
 
 use super::errors::one_line;
-use super::ids::{Kind, shorten};
-use super::messages::{Action, Answer, Item};
+use super::ids::{IdKind, shorten};
+use super::messages::{Action, Answer, ListedItem};
 use super::selection::Selection;
 use crate::sql::params;
 use crate::{Result, Store};
@@ -29,14 +29,14 @@ pub(super) async fn run(store: &Store, selection: &Selection<'_>) -> Result<Answ
         .await?;
     answer.next = rows.get(limit - 1).map(|last| shorten(&last.text(0)));
     for row in rows {
-        let item = Item {
+        let item = ListedItem {
             id: row.text(0),
-            kind: Kind::File,
+            kind: IdKind::File,
             name: Some(one_line(&row.text(2))),
             bytes: row.count(3),
             created_unix_ms: row.int(4),
             expires_unix_ms: row.int(5),
-            ..Item::default()
+            ..ListedItem::default()
         };
         match selection.action {
             _ if !selection.contains(&item) => {}

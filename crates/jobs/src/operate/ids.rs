@@ -10,7 +10,7 @@ const HIDDEN_DIGITS: usize = 16;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Kind {
+pub enum IdKind {
     #[default]
     Job,
     Batch,
@@ -18,7 +18,7 @@ pub enum Kind {
     File,
 }
 
-impl Kind {
+impl IdKind {
     pub const ALL: [Self; 3] = [Self::Job, Self::Batch, Self::File];
 
     pub fn as_str(self) -> &'static str {
@@ -37,7 +37,7 @@ impl Kind {
 
 /// Returns the ID that all attempts of a job or line have in logs, or `None` if `id` names neither.
 pub fn request_id(id: &str) -> Option<RequestId> {
-    split(id).filter(|(kind, _, line)| *kind == Kind::Job || !line.is_empty())?;
+    split(id).filter(|(kind, _, line)| *kind == IdKind::Job || !line.is_empty())?;
     let hash = digest(&SHA256, shorten(id).as_bytes());
     Some(RequestId(u64::from_be_bytes(*hash.as_ref().first_chunk()?)))
 }
@@ -50,16 +50,16 @@ pub(super) fn shorten(id: &str) -> String {
 }
 
 /// Returns the kind, the short ID, and the suffix of a line, such as `_7`.
-fn split(id: &str) -> Option<(Kind, &str, &str)> {
+fn split(id: &str) -> Option<(IdKind, &str, &str)> {
     let forms = [
-        (Kind::Job, "job_", 16),
-        (Kind::Batch, "batch_", 27),
-        (Kind::File, "file-", 27),
+        (IdKind::Job, "job_", 16),
+        (IdKind::Batch, "batch_", 27),
+        (IdKind::File, "file-", 27),
     ];
     let (kind, prefix, shown) = forms.into_iter().find(|(_, prefix, _)| id.starts_with(prefix))?;
     let line = id[prefix.len()..].trim_start_matches(|letter| matches!(letter, '0'..='9' | 'a'..='f'));
     let digits = id.len() - prefix.len() - line.len();
-    let is_line = kind == Kind::Batch
+    let is_line = kind == IdKind::Batch
         && line
             .strip_prefix('_')
             .is_some_and(|number| number.parse::<u64>().is_ok());

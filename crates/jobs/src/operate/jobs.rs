@@ -1,17 +1,17 @@
 //! Operations on single jobs.
 
 use super::errors::{self, ErrorGroup};
-use super::ids::{Kind, request_id};
-use super::messages::{Action, Answer, Item};
+use super::ids::{IdKind, request_id};
+use super::messages::{Action, Answer, ListedItem};
 use super::selection::{Selection, parse_queue};
 use crate::counters::{self, Counter};
 use crate::hold::FULL_PROGRESS;
-use crate::sql::{Db, Row, Tx, Value, first_int, millis, params};
+use crate::sql::{Db, Row, SqlValue, Tx, first_int, millis, params};
 use crate::tables::bodies::{self, BYTES_OF_JOB};
-use crate::tables::end::{self, Entry};
+use crate::tables::end::{self, JobRow};
 use crate::tables::find::SHOWN_STATUS;
 use crate::tables::{PAGE_BYTES, PAGE_ROWS, kept};
-use crate::{EXPIRY, Outcome, Result, Status, Store};
+use crate::{EXPIRY, JobOutcome, Result, Status, Store};
 
 /// The most rows that one operation looks at. No index has finished jobs by state, because it would slow down each job.
 const WINDOW: i64 = if cfg!(test) { 16 } else { 100_000 };
@@ -113,13 +113,13 @@ fn select(condition: &str) -> String {
     )
 }
 
-fn read(row: &Row) -> Item {
+fn read(row: &Row) -> ListedItem {
     let ((pipeline, route), state) = (
         parse_queue(&row.text(2)).unzip(),
         Status::from_stored(&row.text(3)),
     );
-    let outcome = Outcome::from_stored(row.int(12), row.bytes(14), row.bytes(13));
-    Item {
+    let outcome = JobOutcome::from_stored(row.int(12), row.bytes(14), row.bytes(13));
+    ListedItem {
         id: row.text(1),
         state: Some(state),
         pipelines: Vec::from_iter(pipeline),
@@ -136,14 +136,14 @@ fn read(row: &Row) -> Item {
         started_unix_ms: row.opt_int(7),
         finished_unix_ms: row.opt_int(8),
         expires_unix_ms: row.int(9),
-        ..Item::default()
+        ..ListedItem::default()
     }
 }
 
-fn error_of(job: &Item) -> Option<ErrorGroup> {
+fn error_of(job: &ListedItem) -> Option<ErrorGroup> {
     Some(ErrorGroup {
         error: job.error.clone()?,
-        kind: Kind::Job,
+        kind: IdKind::Job,
         count: 1,
         example: job.id.clone(),
     })
@@ -151,7 +151,7 @@ fn error_of(job: &Item) -> Option<ErrorGroup> {
 
 /// Takes the items out of the answer. Reads them again, because they were found without the lock.
 async fn change(tx: &mut Tx, selection: &Selection<'_>, answer: &mut Answer) -> Result<()> {
-    let ids = Vec::from_iter(answer.items.drain(..).map(|item| Value::from(item.id)));
+    let ids = Vec::from_iter(answer.items.drain(..).map(|item| SqlValue::from(item.id)));
     let mut jobs = end::select_list(tx, "batch IS NULL AND id IN {list}", &ids).await?;
     jobs.retain(|job| {
         let refusal = selection.refusal(job.status, job.max_attempts > 1);
@@ -159,7 +159,7 @@ async fn change(tx: &mut Tx, selection: &Selection<'_>, answer: &mut Answer) -> 
     });
     let mut changed = jobs.len();
     match selection.action {
-        Action::Cancel => changed = end::end(tx, jobs, &Outcome::Cancelled).await?,
+        Action::Cancel => changed = end::end(tx, jobs, &JobOutcome::Cancelled).await?,
         Action::Delete => end::delete(tx, &jobs).await?,
         _ => {
             changed = retry(tx, &jobs).await?;
@@ -171,11 +171,11 @@ async fn change(tx: &mut Tx, selection: &Selection<'_>, answer: &mut Answer) -> 
 }
 
 /// Returns failed jobs to their former places in the queue, and counts those for which that is possible.
-async fn retry(tx: &mut Tx, jobs: &[Entry]) -> Result<usize> {
+async fn retry(tx: &mut Tx, jobs: &[JobRow]) -> Result<usize> {
     let mut ids = Vec::new();
     for job in jobs {
         if bodies::can_retry(tx, &job.files).await? {
-            ids.push(Value::from(&job.id));
+            ids.push(SqlValue::from(&job.id));
         }
     }
     let ids = kept::restore(tx, &ids).await?;

@@ -6,14 +6,14 @@ use mosec_types::{PipelineName, Scope};
 use serde::{Deserialize, Serialize};
 
 use super::errors::ErrorGroup;
-use super::ids::{Kind, shorten};
+use super::ids::{IdKind, shorten};
 use crate::Status;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Operation {
     pub action: Action,
-    pub kind: Kind,
+    pub kind: IdKind,
     pub filter: Filter,
     /// [`Answer::next`] of the previous operation.
     pub after: Option<String>,
@@ -23,7 +23,7 @@ pub struct Operation {
 
 impl Operation {
     /// Returns the text for the audit trail. Viewers read it, so an ID is short.
-    pub fn describe(&self, access: &Access) -> String {
+    pub fn describe(&self, access: &UserLimits) -> String {
         let Filter {
             id,
             pipeline,
@@ -45,7 +45,7 @@ impl Operation {
             older_than_ms.map(|it| format!(" --older-than {}s", it as f64 / 1000.0)),
             error.as_ref().map(|it| format!(" --error {it:?}")),
         ];
-        let plural = if self.kind == Kind::Batch { "es" } else { "s" };
+        let plural = if self.kind == IdKind::Batch { "es" } else { "s" };
         let start = format!("{:?} stored {:?}{plural}", self.action, self.kind).to_lowercase();
         start + &String::from_iter(parts.into_iter().flatten())
     }
@@ -76,14 +76,14 @@ pub struct Filter {
     pub pipeline: Option<PipelineName>,
     pub route: Option<String>,
     pub state: Option<Status>,
-    /// A part of [`Item::error`].
+    /// A part of [`ListedItem::error`].
     pub error: Option<String>,
     pub older_than_ms: Option<u64>,
 }
 
 /// The limits of a user.
 #[derive(Debug, Default)]
-pub struct Access {
+pub struct UserLimits {
     pub scope: Option<Scope>,
     pub shortens_ids: bool,
 }
@@ -91,7 +91,7 @@ pub struct Access {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Answer {
     /// The newest comes first. Empty for changes.
-    pub items: Vec<Item>,
+    pub items: Vec<ListedItem>,
     pub errors: Vec<ErrorGroup>,
     pub changed: u64,
     /// The number of selected items that were not changed, by reason.
@@ -115,9 +115,9 @@ impl Answer {
 
 /// A job, batch or file. `mosectl jobs` prints these fields, so their names are public.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Item {
+pub struct ListedItem {
     pub id: String,
-    pub kind: Kind,
+    pub kind: IdKind,
     pub state: Option<Status>,
     /// The lines of a batch may go to several.
     pub pipelines: Vec<PipelineName>,

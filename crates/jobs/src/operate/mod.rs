@@ -17,8 +17,8 @@ mod tests;
 use futures_util::future::BoxFuture;
 
 pub use self::errors::{ErrorGroup, merge_errors, one_line};
-pub use self::ids::{Kind, request_id};
-pub use self::messages::{Access, Action, Answer, Filter, Item, Lines, Operation};
+pub use self::ids::{IdKind, request_id};
+pub use self::messages::{Action, Answer, Filter, Lines, ListedItem, Operation, UserLimits};
 use self::selection::Selection;
 use crate::{Result, Store};
 
@@ -28,14 +28,14 @@ impl Store {
     pub fn operate<'a>(
         &'a self,
         operation: &'a Operation,
-        access: &'a Access,
+        access: &'a UserLimits,
     ) -> BoxFuture<'a, Result<Answer>> {
         Box::pin(async move {
             let selection = Selection::new(operation, access, self.db().now().await?);
             let mut answer = match operation.kind {
-                Kind::Job => jobs::run(self, &selection).await?,
-                Kind::Batch => batches::run(self, &selection).await?,
-                Kind::File => files::run(self, &selection).await?,
+                IdKind::Job => jobs::run(self, &selection).await?,
+                IdKind::Batch => batches::run(self, &selection).await?,
+                IdKind::File => files::run(self, &selection).await?,
             };
             if access.scope.is_none() {
                 answer.bytes = Some(self.bytes(None).await?);

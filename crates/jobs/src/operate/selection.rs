@@ -3,7 +3,7 @@
 use mosec_types::{PipelineName, Scope};
 
 use super::ids::shorten;
-use super::messages::{Access, Action, Filter, Item, Operation};
+use super::messages::{Action, Filter, ListedItem, Operation, UserLimits};
 use crate::Status;
 use crate::tables::PAGE_ROWS;
 use crate::tables::kept::BEFORE_JOBS;
@@ -18,7 +18,7 @@ pub(super) struct Selection<'a> {
 }
 
 impl<'a> Selection<'a> {
-    pub(super) fn new(operation: &'a Operation, access: &'a Access, now: i64) -> Self {
+    pub(super) fn new(operation: &'a Operation, access: &'a UserLimits, now: i64) -> Self {
         Self {
             action: operation.action,
             filter: &operation.filter,
@@ -77,7 +77,7 @@ impl<'a> Selection<'a> {
                 .is_none_or(|wanted| route == Some(wanted))
     }
 
-    pub(super) fn contains(&self, item: &Item) -> bool {
+    pub(super) fn contains(&self, item: &ListedItem) -> bool {
         let Filter { id, state, error, .. } = self.filter;
         id.as_ref()
             .is_none_or(|id| *id == item.id || *id == shorten(&item.id))

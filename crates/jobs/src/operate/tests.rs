@@ -10,7 +10,7 @@ use super::*;
 use crate::sql::params;
 use crate::tables::end;
 use crate::testing::{each_location, each_store};
-use crate::{Error, Message, NewJob, Options, Outcome, Response, Status, counters};
+use crate::{Error, JobOutcome, JobResponse, Message, NewJob, Status, StoreOptions, counters};
 
 fn job(pipeline: &str) -> NewJob {
     NewJob {
@@ -40,15 +40,15 @@ async fn respond(store: &Store, pipeline: &str, code: u16) -> Result<String> {
         body: r#"{"error": {"message": "no\nGPU"}}"#.into(),
         ..Message::default()
     };
-    store.finish(&claim.hold, Response { code, message }).await?;
+    store.finish(&claim.hold, JobResponse { code, message }).await?;
     Ok(claim.id)
 }
 
 /// Adds up all steps of an operation.
-async fn run_as(store: &Store, access: &Access, action: Action, filter: Filter) -> Result<Answer> {
+async fn run_as(store: &Store, access: &UserLimits, action: Action, filter: Filter) -> Result<Answer> {
     let mut operation = Operation {
         action,
-        kind: Kind::Job,
+        kind: IdKind::Job,
         filter,
         after: None,
         limit: 3,
@@ -67,7 +67,7 @@ async fn run_as(store: &Store, access: &Access, action: Action, filter: Filter) 
 }
 
 async fn change_all(store: &Store, action: Action) -> Result<u64> {
-    Ok(run_as(store, &Access::default(), action, Filter::default())
+    Ok(run_as(store, &UserLimits::default(), action, Filter::default())
         .await?
         .changed)
 }
@@ -108,7 +108,7 @@ async fn random_operations_reach_exactly_the_selected_jobs_and_leak_nothing() ->
             let [scope, route] =
                 [(); 2].map(|()| *[None, None, Some("a"), Some("b")].choose(random).unwrap());
             let state = Status::ALL.get(random.random_range(0..10)).copied();
-            let access = Access {
+            let access = UserLimits {
                 scope: scope.map(|name| name.parse().unwrap()),
                 shortens_ids: false,
             };
@@ -181,7 +181,7 @@ async fn a_job_that_must_not_run_twice_is_retried_only_by_its_id() -> Result<()>
         let first = store.due_webhooks(9).await?.pop().context("no webhook")?;
         // The two ends differ by their millisecond.
         while store.db().now().await? <= first.created {}
-        run_as(&store, &Access::default(), Action::Retry, named(&id)).await?;
+        run_as(&store, &UserLimits::default(), Action::Retry, named(&id)).await?;
         respond(&store, "a", 200).await?;
         store.webhook_done(&first, true).await?;
         let due = store.due_webhooks(9).await?;
@@ -200,9 +200,9 @@ async fn kept_requests_give_way_to_new_work_that_then_fits() -> Result<()> {
         each_location(async |location| {
             let store = Store::new(
                 location,
-                Options {
+                StoreOptions {
                     max_bytes,
-                    ..Options::default()
+                    ..StoreOptions::default()
                 },
             );
             let mut new = NewJob {
@@ -216,7 +216,7 @@ async fn kept_requests_give_way_to_new_work_that_then_fits() -> Result<()> {
             new.request.body = vec![0; 39_000].into();
             assert!(matches!(store.submit(new).await, Err(Error::Quota { .. })));
             let _only_announced = store.upload(owner, 30_000).await?;
-            let answer = run_as(&store, &Access::default(), Action::Retry, Filter::default()).await?;
+            let answer = run_as(&store, &UserLimits::default(), Action::Retry, Filter::default()).await?;
             assert_eq!((answer.changed, answer.skipped.len()), (3, 1));
             Ok(())
         })
@@ -230,7 +230,7 @@ async fn a_short_id_finds_its_job_and_its_logs_but_not_the_hidden_digits() -> Re
     each_store(async |store| {
         try_join_all([store.submit(job("a")), store.submit(job("a"))]).await?;
         let id = respond(&store, "a", 500).await?;
-        let viewer = Access {
+        let viewer = UserLimits {
             scope: None,
             shortens_ids: true,
         };
@@ -265,9 +265,9 @@ async fn any_number_of_small_requests_count_as_room() -> Result<()> {
         let max_bytes = 11_000 * 1024;
         let store = Store::new(
             location,
-            Options {
+            StoreOptions {
                 max_bytes,
-                ..Options::default()
+                ..StoreOptions::default()
             },
         );
         let mut tx = store.db().write().await?;
@@ -289,16 +289,19 @@ async fn any_number_of_small_requests_count_as_room() -> Result<()> {
 #[tokio::test]
 async fn a_request_that_the_disk_cannot_copy_is_not_kept() -> Result<()> {
     let directory = crate::testing::directory()?;
-    let store = Store::new(directory.path().join("new/jobs.db").into(), Options::default());
+    let store = Store::new(
+        directory.path().join("new/jobs.db").into(),
+        StoreOptions::default(),
+    );
     try_join_all([store.submit(job("a")), store.submit(job("a"))]).await?;
     let mut tx = store.db().write().await?;
     let mut jobs = end::select(&mut tx, "batch IS NULL", params![]).await?;
     // Larger than any disk.
     jobs[0].size += 1 << 60;
     counters::add_bytes(&mut tx, "me", 1 << 60);
-    end::end(&mut tx, jobs, &Outcome::Expired).await?;
+    end::end(&mut tx, jobs, &JobOutcome::Expired).await?;
     tx.commit().await?;
-    let answer = run_as(&store, &Access::default(), Action::Retry, Filter::default()).await?;
+    let answer = run_as(&store, &UserLimits::default(), Action::Retry, Filter::default()).await?;
     assert_eq!((answer.changed, answer.skipped.len()), (1, 1));
     Ok(())
 }

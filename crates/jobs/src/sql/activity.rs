@@ -14,7 +14,7 @@ const MIN_CALM_PROBES: u32 = 3;
 const CLOCK_AGE: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
-pub(crate) struct Activity {
+pub(crate) struct StoreActivity {
     reads: u32,
     fastest_read: Option<Duration>,
     calm_probes: u32,
@@ -22,7 +22,7 @@ pub(crate) struct Activity {
     pub(super) clock: Option<(i64, Instant)>,
 }
 
-impl Activity {
+impl StoreActivity {
     pub(super) fn record_read(&mut self, time: Duration) {
         self.reads = self.reads.saturating_add(1);
         self.fastest_read = Some(self.fastest_read.map_or(time, |fastest| fastest.min(time)));
@@ -61,9 +61,9 @@ mod tests {
     #[test]
     fn the_time_of_the_server_continues_only_briefly() {
         let now = Instant::now();
-        let activity = Activity {
+        let activity = StoreActivity {
             clock: Some((7000, now)),
-            ..Activity::default()
+            ..StoreActivity::default()
         };
         assert_eq!(activity.server_time(now + Duration::from_millis(500)), Some(7500));
         assert_eq!(activity.server_time(now + CLOCK_AGE), None);

@@ -5,25 +5,25 @@ use std::collections::BTreeMap;
 
 use rusqlite::StatementStatus;
 
-use super::{Db, Value, sqlite};
+use super::{Db, SqlValue, sqlite};
 
 thread_local! {
-    static STATEMENTS: RefCell<BTreeMap<String, Vec<Value>>> = RefCell::default();
+    static STATEMENTS: RefCell<BTreeMap<String, Vec<SqlValue>>> = RefCell::default();
 }
 
-pub(super) fn record(sql: &str, params: &[Value]) {
+pub(super) fn record(sql: &str, params: &[SqlValue]) {
     if !sql.starts_with("INSERT") {
         STATEMENTS.with_borrow_mut(|statements| statements.insert(sql.into(), params.into()));
     }
 }
 
 /// Returns the statements of this thread since the last call, except insertions.
-pub(crate) fn take_statements() -> BTreeMap<String, Vec<Value>> {
+pub(crate) fn take_statements() -> BTreeMap<String, Vec<SqlValue>> {
     STATEMENTS.take()
 }
 
 /// Runs a statement and rolls it back. Returns SQLite's number of steps, or the rows in PostgreSQL's plan.
-pub(crate) async fn work(db: &Db, sql: &str, params: Vec<Value>) -> anyhow::Result<u64> {
+pub(crate) async fn work(db: &Db, sql: &str, params: Vec<SqlValue>) -> anyhow::Result<u64> {
     if let Some(path) = db.path() {
         let (connection, sql) = (rusqlite::Connection::open(path)?, sql.replace('$', "?"));
         let count = move || {

@@ -1,6 +1,6 @@
 //! Keeps the tables in PostgreSQL private. Some hosted services grant each new table to the anonymous role of a web API.
 
-use super::connection::{Command, Connection};
+use super::connection::{SqlCommand, SqlConnection};
 use super::value::params;
 
 /// Takes the default privileges from the tables that this transaction has created. The role 0 is `PUBLIC`.
@@ -17,9 +17,9 @@ const OTHER_ROLES: &str = r"SELECT string_agg(DISTINCT c.oid::regclass::text, ',
         AND grantee <> relowner AND pg_get_userbyid(grantee) <> current_user";
 
 /// Existing grants only get a warning, because a backup or another gateway may need them.
-pub(super) async fn warn_of_other_roles(connection: &mut Connection) {
+pub(super) async fn warn_of_other_roles(connection: &mut SqlConnection) {
     let rows = connection
-        .run(Command::Read(OTHER_ROLES.into(), params![]), 0)
+        .run(SqlCommand::Read(OTHER_ROLES.into(), params![]), 0)
         .await
         .unwrap_or_default();
     if let Some(row) = rows.first()

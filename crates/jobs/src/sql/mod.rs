@@ -23,16 +23,16 @@ use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::Instant;
 
-use self::activity::Activity;
+use self::activity::StoreActivity;
 pub(crate) use self::connection::blocking;
-use self::connection::{Command, Connection, LARGE_BYTES};
+use self::connection::{LARGE_BYTES, SqlCommand, SqlConnection};
 pub(crate) use self::postgres::NOW;
-use self::progress::{Progress, time_for};
+use self::progress::{TransferProgress, time_for};
 pub(crate) use self::tx::Tx;
 use self::uploads::Uploads;
-pub(crate) use self::value::{Row, Value, millis, params};
+pub(crate) use self::value::{Row, SqlValue, millis, params};
 use crate::error::{Error, Result};
-use crate::location::{Kind, Location};
+use crate::location::{Location, StoreKind};
 
 /// The smallest hosted databases allow about 20 connections, for all gateways.
 const READERS: usize = 3;
@@ -41,21 +41,21 @@ const READERS: usize = 3;
 pub(crate) struct Db {
     location: Location,
     file: file::FirstFile,
-    writer: Arc<tokio::sync::Mutex<Connection>>,
-    large_writer: Arc<tokio::sync::Mutex<Connection>>,
-    idle_readers: Mutex<Vec<Connection>>,
+    writer: Arc<tokio::sync::Mutex<SqlConnection>>,
+    large_writer: Arc<tokio::sync::Mutex<SqlConnection>>,
+    idle_readers: Mutex<Vec<SqlConnection>>,
     readers: Semaphore,
     /// Keeps one of the readers free for small results.
     large_readers: Semaphore,
     /// The progress of long commands on all connections.
-    transfers: Progress,
+    transfers: TransferProgress,
     checked_grants: OnceCell<()>,
-    pub(crate) activity: Mutex<Activity>,
+    pub(crate) activity: Mutex<StoreActivity>,
 }
 
 impl Db {
     pub(crate) fn new(location: Location) -> Self {
-        if let Kind::Postgres(servers) = &location.0
+        if let StoreKind::Postgres(servers) = &location.0
             && !servers.ignored.is_empty()
         {
             tracing::warn!(
@@ -71,7 +71,7 @@ impl Db {
             idle_readers: Mutex::default(),
             readers: Semaphore::new(READERS),
             large_readers: Semaphore::new(READERS - 1),
-            transfers: Progress::new(),
+            transfers: TransferProgress::new(),
             checked_grants: OnceCell::new(),
             activity: Mutex::default(),
         }
@@ -103,7 +103,8 @@ impl Db {
         {
             return Ok(false);
         }
-        schema::exists(&mut Connection::open(&self.location, self.file.clone(), &self.transfers).await?).await
+        schema::exists(&mut SqlConnection::open(&self.location, self.file.clone(), &self.transfers).await?)
+            .await
     }
 
     pub(crate) async fn id(&self) -> Result<String> {
@@ -120,7 +121,7 @@ impl Db {
         Ok(first_int(&self.read(NOW, params![]).await?))
     }
 
-    pub(crate) async fn read(&self, sql: &str, params: Vec<Value>) -> Result<Vec<Row>> {
+    pub(crate) async fn read(&self, sql: &str, params: Vec<SqlValue>) -> Result<Vec<Row>> {
         self.read_large(sql, params, 0).await
     }
 
@@ -129,7 +130,7 @@ impl Db {
     pub(crate) fn read_large<'a>(
         &'a self,
         sql: &'a str,
-        params: Vec<Value>,
+        params: Vec<SqlValue>,
         bytes: u64,
     ) -> BoxFuture<'a, Result<Vec<Row>>> {
         Box::pin(async move {
@@ -146,7 +147,7 @@ impl Db {
                 let rows = self
                     .start(
                         &mut connection,
-                        || Command::Read(sql.into(), params.clone()),
+                        || SqlCommand::Read(sql.into(), params.clone()),
                         bytes,
                     )
                     .await?;
@@ -183,7 +184,7 @@ impl Db {
             let rows = self
                 .start(
                     &mut connection,
-                    || Command::BeginWith(uploads.statements()),
+                    || SqlCommand::BeginWith(uploads.statements()),
                     bytes,
                 )
                 .await?;
@@ -200,10 +201,10 @@ impl Db {
         self.idle_readers.lock().clear();
         if self.path().is_none() && matches!(error, Error::Unavailable { .. }) {
             // The next server may be at another distance.
-            *self.activity.lock() = Activity::default();
+            *self.activity.lock() = StoreActivity::default();
             for writer in [&self.writer, &self.large_writer] {
                 if let Ok(mut unused) = writer.try_lock() {
-                    *unused = Connection::Closed;
+                    *unused = SqlConnection::Closed;
                 }
             }
         }
@@ -212,8 +213,8 @@ impl Db {
     /// Runs a command that can be repeated. Connects first if the connection is closed, or turns out to be.
     async fn start(
         &self,
-        connection: &mut Connection,
-        command: impl Fn() -> Command,
+        connection: &mut SqlConnection,
+        command: impl Fn() -> SqlCommand,
         bytes: u64,
     ) -> Result<Vec<Row>> {
         if connection.is_open() {
@@ -222,7 +223,7 @@ impl Db {
                 result => return result,
             }
         }
-        let mut opened = Connection::open(&self.location, self.file.clone(), &self.transfers).await?;
+        let mut opened = SqlConnection::open(&self.location, self.file.clone(), &self.transfers).await?;
         schema::prepare(&mut opened).await?;
         if self.path().is_none() {
             // A failure closes the connection, but must not keep the next one from working.

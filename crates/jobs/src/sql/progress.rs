@@ -15,9 +15,9 @@ const BYTES_PER_MILLISECOND: u64 = 4000;
 
 /// The time at which a transfer last advanced.
 #[derive(Clone)]
-pub(super) struct Progress(Arc<Mutex<Instant>>);
+pub(super) struct TransferProgress(Arc<Mutex<Instant>>);
 
-impl Progress {
+impl TransferProgress {
     pub(super) fn new() -> Self {
         Self(Arc::new(Mutex::new(Instant::now())))
     }
@@ -64,7 +64,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_lack_of_progress_times_out() {
         for steps in [0, 1, 100] {
-            let (progress, started, step) = (Progress::new(), Instant::now(), TIMEOUT * 4 / 5);
+            let (progress, started, step) = (TransferProgress::new(), Instant::now(), TIMEOUT * 4 / 5);
             let work = async {
                 for _ in 0..steps {
                     tokio::time::sleep(step).await;

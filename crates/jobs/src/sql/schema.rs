@@ -1,6 +1,6 @@
 //! Creates the tables, and checks their version.
 
-use super::connection::{Command, Connection};
+use super::connection::{SqlCommand, SqlConnection};
 use super::grants;
 use super::value::{Row, params};
 use crate::error::{Error, Result};
@@ -10,25 +10,25 @@ const VERSION: i64 = 1;
 const TABLES: &str = concat!(include_str!("schema.sql"), include_str!("../bulk/schema.sql"));
 
 /// Prepares a new connection. It writes only to an empty database.
-pub(super) async fn prepare(connection: &mut Connection) -> Result<()> {
+pub(super) async fn prepare(connection: &mut SqlConnection) -> Result<()> {
     if !exists(connection).await? {
-        connection.run(Command::Begin, 0).await?;
+        connection.run(SqlCommand::Begin, 0).await?;
         // Another gateway may have got the lock first.
         if !exists(connection).await? {
-            connection.run(Command::Script(TABLES), 0).await?;
-            if matches!(connection, Connection::Postgres(_)) {
-                connection.run(Command::Script(grants::REVOKE), 0).await?;
+            connection.run(SqlCommand::Script(TABLES), 0).await?;
+            if matches!(connection, SqlConnection::Postgres(_)) {
+                connection.run(SqlCommand::Script(grants::REVOKE), 0).await?;
             }
             let insert = "INSERT INTO mosec_store (id, version) VALUES ($1, $2)".into();
             connection
-                .run(Command::Query(insert, params![new_id(""), VERSION]), 0)
+                .run(SqlCommand::Query(insert, params![new_id(""), VERSION]), 0)
                 .await?;
         }
-        connection.run(Command::Script("COMMIT"), 0).await?;
+        connection.run(SqlCommand::Script("COMMIT"), 0).await?;
     }
     identify(
         &connection
-            .run(Command::Query(IDENTIFY.into(), params![]), 0)
+            .run(SqlCommand::Query(IDENTIFY.into(), params![]), 0)
             .await?,
     )
     .map(drop)
@@ -50,15 +50,15 @@ pub(super) fn identify(rows: &[Row]) -> Result<String> {
     }
 }
 
-pub(super) async fn exists(connection: &mut Connection) -> Result<bool> {
+pub(super) async fn exists(connection: &mut SqlConnection) -> Result<bool> {
     let sql = match connection {
-        Connection::Sqlite(_) => "SELECT 1 FROM sqlite_master WHERE name = 'mosec_store'",
+        SqlConnection::Sqlite(_) => "SELECT 1 FROM sqlite_master WHERE name = 'mosec_store'",
         _ => {
             "SELECT 1 FROM pg_tables WHERE tablename = 'mosec_store' AND schemaname = ANY (current_schemas(false))"
         }
     };
     Ok(!connection
-        .run(Command::Query(sql.into(), params![]), 0)
+        .run(SqlCommand::Query(sql.into(), params![]), 0)
         .await?
         .is_empty())
 }

@@ -9,7 +9,7 @@ use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode, Statement};
 
 use super::file::FirstFile;
-use super::value::{Row, Value, millis};
+use super::value::{Row, SqlValue, millis};
 use crate::error::{Error, Result};
 
 /// Below the limit for a statement, so that the error names the lock.
@@ -72,7 +72,7 @@ impl Sqlite {
         Ok(now())
     }
 
-    pub(super) fn read(&self, sql: &str, params: &[Value]) -> Result<Vec<Row>> {
+    pub(super) fn read(&self, sql: &str, params: &[SqlValue]) -> Result<Vec<Row>> {
         self.file.check(&self.path)?;
         self.query(sql, params)
     }
@@ -84,7 +84,7 @@ impl Sqlite {
             .execute_batch(&script.replace("BIGINT PRIMARY KEY", "INTEGER PRIMARY KEY"))?)
     }
 
-    pub(super) fn query(&self, sql: &str, params: &[Value]) -> Result<Vec<Row>> {
+    pub(super) fn query(&self, sql: &str, params: &[SqlValue]) -> Result<Vec<Row>> {
         // SQLite would take `$2` for a name, and number it by its first appearance.
         let sql = sql.replace('$', "?");
         if sql.len() > MAX_CACHED_LENGTH {
@@ -98,19 +98,19 @@ pub(super) fn now() -> i64 {
     millis(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
 }
 
-pub(super) fn fetch(statement: &mut Statement<'_>, params: &[Value]) -> Result<Vec<Row>> {
+pub(super) fn fetch(statement: &mut Statement<'_>, params: &[SqlValue]) -> Result<Vec<Row>> {
     for (index, value) in params.iter().enumerate() {
         match value {
-            Value::Int(number) => statement.raw_bind_parameter(index + 1, *number)?,
-            Value::Text(text) => statement.raw_bind_parameter(index + 1, text.as_deref())?,
-            Value::Bytes(bytes) => statement.raw_bind_parameter(index + 1, bytes.as_deref())?,
+            SqlValue::Int(number) => statement.raw_bind_parameter(index + 1, *number)?,
+            SqlValue::Text(text) => statement.raw_bind_parameter(index + 1, text.as_deref())?,
+            SqlValue::Bytes(bytes) => statement.raw_bind_parameter(index + 1, bytes.as_deref())?,
         }
     }
     let columns = statement.column_count();
     let (mut cursor, mut rows) = (statement.raw_query(), Vec::new());
     while let Some(row) = cursor.next()? {
         let values = (0..columns).map(|column| match row.get_ref(column)? {
-            ValueRef::Null => Ok(Value::Int(None)),
+            ValueRef::Null => Ok(SqlValue::Int(None)),
             ValueRef::Integer(number) => Ok(number.into()),
             ValueRef::Text(text) => Ok(String::from_utf8_lossy(text).into_owned().into()),
             ValueRef::Blob(bytes) => Ok(Bytes::copy_from_slice(bytes).into()),

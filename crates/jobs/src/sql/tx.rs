@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use tokio::runtime::Handle;
 use tokio::sync::OwnedMutexGuard;
 
-use super::connection::{Command, Connection};
+use super::connection::{SqlCommand, SqlConnection};
 use super::uploads::Uploads;
-use super::value::{Row, Statement, Value, params};
+use super::value::{Row, SqlValue, Statement, params};
 use crate::error::{Error, Result};
 
 /// Rows in one statement. Both databases allow about 32,000 parameters.
@@ -17,7 +17,7 @@ const MAX_ROWS: usize = 500;
 /// All other writers wait for it, so it must be short. Dropping it rolls it back.
 pub(crate) struct Tx {
     /// `None` after the commit.
-    connection: Option<OwnedMutexGuard<Connection>>,
+    connection: Option<OwnedMutexGuard<SqlConnection>>,
     /// The file of a SQLite store.
     pub(crate) path: Option<PathBuf>,
     now: i64,
@@ -33,7 +33,7 @@ pub(crate) struct Tx {
 
 impl Tx {
     pub(super) fn new(
-        connection: OwnedMutexGuard<Connection>,
+        connection: OwnedMutexGuard<SqlConnection>,
         path: Option<PathBuf>,
         now: i64,
         uploads: Uploads,
@@ -62,10 +62,10 @@ impl Tx {
 
     /// A change without `RETURNING` is sent with the next query or the commit, which then also returns its error. This
     /// saves a round trip.
-    pub(crate) async fn query(&mut self, sql: &str, params: Vec<Value>) -> Result<Vec<Row>> {
+    pub(crate) async fn query(&mut self, sql: &str, params: Vec<SqlValue>) -> Result<Vec<Row>> {
         #[cfg(test)]
         super::audit::record(sql, &params);
-        self.bytes += params.iter().map(Value::size).sum::<u64>();
+        self.bytes += params.iter().map(SqlValue::size).sum::<u64>();
         self.pending.push(self.uploads.apply(sql, params));
         let is_change = ["INSERT", "UPDATE", "DELETE"]
             .iter()
@@ -77,7 +77,7 @@ impl Tx {
     }
 
     /// Replaces `{rows}` with `($1, $2), ($3, $4)` and so on. Does nothing without rows.
-    pub(crate) async fn query_rows(&mut self, sql: &str, mut rows: Vec<Vec<Value>>) -> Result<Vec<Row>> {
+    pub(crate) async fn query_rows(&mut self, sql: &str, mut rows: Vec<Vec<SqlValue>>) -> Result<Vec<Row>> {
         let mut found = Vec::new();
         for chunk in rows.chunks_mut(MAX_ROWS) {
             let (mut params, mut tuples) = (Vec::new(), Vec::new());
@@ -97,8 +97,8 @@ impl Tx {
     pub(crate) async fn query_list(
         &mut self,
         sql: &str,
-        params: Vec<Value>,
-        list: &[Value],
+        params: Vec<SqlValue>,
+        list: &[SqlValue],
     ) -> Result<Vec<Row>> {
         let mut found = Vec::new();
         for chunk in list.chunks(MAX_ROWS) {
@@ -144,7 +144,7 @@ impl Tx {
             .as_mut()
             .ok_or_else(|| Error::query("the transaction has ended"))?;
         connection
-            .run(Command::Queries(std::mem::take(&mut self.pending)), self.bytes)
+            .run(SqlCommand::Queries(std::mem::take(&mut self.pending)), self.bytes)
             .await
     }
 }
@@ -158,7 +158,7 @@ impl Drop for Tx {
         let mut connection = std::mem::take(&mut *slot);
         if let Ok(runtime) = Handle::try_current() {
             runtime.spawn(async move {
-                if connection.run(Command::Script("ROLLBACK"), 0).await.is_ok() {
+                if connection.run(SqlCommand::Script("ROLLBACK"), 0).await.is_ok() {
                     *slot = connection;
                 }
             });

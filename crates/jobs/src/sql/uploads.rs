@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 
-use super::value::{Statement, Value, params};
+use super::value::{SqlValue, Statement, params};
 
 /// The server confirms each part, which shows progress even behind the buffers of a proxy.
 const PART_BYTES: usize = 256 << 10;
@@ -31,10 +31,10 @@ impl Uploads {
     }
 
     /// Replaces the parameters that the server already has.
-    pub(super) fn apply(&self, sql: &str, mut params: Vec<Value>) -> Statement {
+    pub(super) fn apply(&self, sql: &str, mut params: Vec<SqlValue>) -> Statement {
         let mut sql = sql.to_owned();
         for (index, param) in params.iter_mut().enumerate() {
-            if let Value::Bytes(value) = param
+            if let SqlValue::Bytes(value) = param
                 && let Some((first, last)) = value.as_deref().and_then(|slice| self.parts_of(slice))
             {
                 *value = None;

@@ -7,17 +7,17 @@ use bytes::Bytes;
 use crate::job::Status;
 
 /// SQL with its parameters.
-pub(super) type Statement = (String, Vec<Value>);
+pub(super) type Statement = (String, Vec<SqlValue>);
 
 /// A `BIGINT`, `TEXT` or `BYTEA`. PostgreSQL also needs the type of a NULL.
 #[derive(Debug, Clone)]
-pub(crate) enum Value {
+pub(crate) enum SqlValue {
     Int(Option<i64>),
     Text(Option<String>),
     Bytes(Option<Bytes>),
 }
 
-impl Value {
+impl SqlValue {
     pub(super) fn size(&self) -> u64 {
         match self {
             Self::Text(Some(text)) => text.len() as u64,
@@ -28,19 +28,19 @@ impl Value {
 }
 
 macro_rules! params {
-    ($($value:expr),* $(,)?) => { vec![$($crate::sql::Value::from($value)),*] };
+    ($($value:expr),* $(,)?) => { vec![$($crate::sql::SqlValue::from($value)),*] };
 }
 pub(crate) use params;
 
 macro_rules! convert {
     ($variant:ident, $convert:expr, $($source:ty),+) => {$(
-        impl From<Option<$source>> for Value {
+        impl From<Option<$source>> for SqlValue {
             fn from(value: Option<$source>) -> Self {
                 Self::$variant(value.map($convert))
             }
         }
 
-        impl From<$source> for Value {
+        impl From<$source> for SqlValue {
             fn from(value: $source) -> Self {
                 Some(value).into()
             }
@@ -62,19 +62,19 @@ pub(crate) fn millis(duration: Duration) -> i64 {
 
 /// Methods without `opt_` return zero or an empty value for NULL.
 #[derive(Debug)]
-pub(crate) struct Row(pub(super) Vec<Value>);
+pub(crate) struct Row(pub(super) Vec<SqlValue>);
 
 impl Row {
     pub(crate) fn opt_int(&self, column: usize) -> Option<i64> {
         match self.0[column] {
-            Value::Int(number) => number,
+            SqlValue::Int(number) => number,
             _ => None,
         }
     }
 
     pub(crate) fn opt_text(&self, column: usize) -> Option<String> {
         match &self.0[column] {
-            Value::Text(text) => text.clone(),
+            SqlValue::Text(text) => text.clone(),
             _ => None,
         }
     }
@@ -93,7 +93,7 @@ impl Row {
 
     pub(crate) fn bytes(&self, column: usize) -> Bytes {
         match &self.0[column] {
-            Value::Bytes(Some(bytes)) => bytes.clone(),
+            SqlValue::Bytes(Some(bytes)) => bytes.clone(),
             _ => Bytes::new(),
         }
     }

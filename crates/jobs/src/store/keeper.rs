@@ -8,10 +8,10 @@ use mosec_types::text::with_causes;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
-use super::shared::Shared;
+use super::shared::StoreShared;
 use super::silence::{Lease, Silence};
 use crate::error::Result;
-use crate::job::{Outcome, Retry};
+use crate::job::{JobOutcome, Retry};
 use crate::sql::{Tx, params};
 use crate::tables::{PAGE_ROWS, end, limit_bytes};
 
@@ -19,7 +19,7 @@ use crate::tables::{PAGE_ROWS, end, limit_bytes};
 const ACTIVE: Duration = Duration::from_secs(5);
 const RUNNING: &str = "status = 'running' AND runner = $1";
 
-pub(super) async fn run(shared: Arc<Shared>) {
+pub(super) async fn run(shared: Arc<StoreShared>) {
     let tick = (shared.options.lease / 4).clamp(Duration::from_millis(10), Duration::from_secs(1));
     let store = shared.db.location();
     let (mut silence, mut has_failed) = (Silence::default(), false);
@@ -47,7 +47,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-async fn keep_leases(shared: &Shared, silence: &mut Silence, tick: Duration) -> Result<()> {
+async fn keep_leases(shared: &StoreShared, silence: &mut Silence, tick: Duration) -> Result<()> {
     let has_claimed = || {
         shared
             .last_claim
@@ -99,7 +99,7 @@ async fn keep_leases(shared: &Shared, silence: &mut Silence, tick: Duration) -> 
 }
 
 /// Stores progress, and revokes the holds of jobs that this gateway has lost. Returns the jobs that no task runs.
-async fn check_own_jobs(shared: &Shared, tx: &mut Tx) -> Result<Vec<(end::Entry, Retry)>> {
+async fn check_own_jobs(shared: &StoreShared, tx: &mut Tx) -> Result<Vec<(end::JobRow, Retry)>> {
     let jobs = end::select(tx, RUNNING, params![shared.runner]).await?;
     let current: HashSet<_> = jobs.iter().map(|job| job.fence).collect();
     shared.holds.revoke_if(|fence| !current.contains(fence));
@@ -119,7 +119,12 @@ async fn check_own_jobs(shared: &Shared, tx: &mut Tx) -> Result<Vec<(end::Entry,
 }
 
 /// Returns the other runners that have exited, or whose leases have ended.
-async fn find_gone(shared: &Shared, tx: &mut Tx, silence: &mut Silence, tick: Duration) -> Result<Vec<i64>> {
+async fn find_gone(
+    shared: &StoreShared,
+    tx: &mut Tx,
+    silence: &mut Silence,
+    tick: Duration,
+) -> Result<Vec<i64>> {
     let rows = tx
         .query(
             "SELECT id, renewed, lease FROM mosec_runners WHERE id <> $1",
@@ -139,7 +144,7 @@ async fn find_gone(shared: &Shared, tx: &mut Tx, silence: &mut Silence, tick: Du
 }
 
 /// Ends expired jobs and deletes old ones, a page at a time.
-async fn clean_up(shared: &Shared, until: Instant) -> Result<()> {
+async fn clean_up(shared: &StoreShared, until: Instant) -> Result<()> {
     let db = &shared.db;
     let first = "SELECT expires FROM mosec_jobs WHERE expires > 0 ORDER BY expires LIMIT 1";
     while let Some(first) = db.read(first, params![]).await?.pop()
@@ -151,7 +156,7 @@ async fn clean_up(shared: &Shared, until: Instant) -> Result<()> {
         tx.expect_bytes(limit_bytes(&mut jobs, |job| job.size));
         let (old, expired): (Vec<_>, _) = jobs.into_iter().partition(|job| job.status.is_final());
         end::delete(&mut tx, &old).await?;
-        end::end(&mut tx, expired, &Outcome::Expired).await?;
+        end::end(&mut tx, expired, &JobOutcome::Expired).await?;
         tx.commit().await?;
         if Instant::now() >= until {
             break;

@@ -18,18 +18,19 @@ use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
-pub use self::shared::Options;
-use self::shared::Shared;
-use self::writer::{Reply, Write};
+pub use self::shared::StoreOptions;
+use self::shared::StoreShared;
+use self::writer::{Write, WriteReply};
 use crate::counters::{self, Counter};
 use crate::error::{Error, Result};
 use crate::hold::{Claim, Hold};
 use crate::job::{
-    Backlog, Job, NewJob, OtherRunners, Outcome, Removed, Response, Retry, Status, Submitted, Webhook,
+    Job, JobOutcome, JobResponse, NewJob, OtherRunners, Removed, Retry, RouteBacklog, Status, Submitted,
+    Webhook,
 };
 use crate::location::Location;
 use crate::sql::{Db, Tx, params};
-use crate::tables::claim::{self, Demand};
+use crate::tables::claim::{self, ClaimRequest};
 use crate::tables::end::{self, Release};
 use crate::tables::space::Space;
 use crate::tables::submit::Submission;
@@ -38,7 +39,7 @@ use crate::tables::{PAGE_ROWS, find, webhooks};
 /// All methods are cancel-safe, and fail within seconds if the database hangs. A write that failed may have been made.
 #[derive(Clone)]
 pub struct Store {
-    shared: Arc<Shared>,
+    shared: Arc<StoreShared>,
     writes: mpsc::Sender<Write>,
     large_writes: mpsc::Sender<Write>,
     _tasks: Arc<[AbortOnDropHandle<()>]>,
@@ -46,8 +47,8 @@ pub struct Store {
 
 impl Store {
     /// Starts the tasks, which end with the last clone. It connects later, and again after each failure.
-    pub fn new(location: Location, options: Options) -> Self {
-        let shared = Arc::new(Shared::new(location, options));
+    pub fn new(location: Location, options: StoreOptions) -> Self {
+        let shared = Arc::new(StoreShared::new(location, options));
         // Holds the next group. Further callers wait.
         let (writes, receiver) = mpsc::channel(PAGE_ROWS);
         let (large_writes, large_receiver) = mpsc::channel(PAGE_ROWS);
@@ -66,7 +67,7 @@ impl Store {
 
     /// Opens the store of a service for [`Self::operate`]. Creates none, and leaves its upkeep to the gateways.
     pub async fn attach(location: Location) -> Result<Option<Self>> {
-        let shared = Arc::new(Shared::new(location, Options::default()));
+        let shared = Arc::new(StoreShared::new(location, StoreOptions::default()));
         Ok(shared.db.exists().await?.then(|| Self {
             shared,
             writes: mpsc::channel(1).0,
@@ -106,7 +107,7 @@ impl Store {
     }
 
     /// Returns the outcome of a job that has ended, with time to read `bytes`.
-    pub async fn outcome(&self, id: &str, owner: &str, bytes: u64) -> Result<Option<Outcome>> {
+    pub async fn outcome(&self, id: &str, owner: &str, bytes: u64) -> Result<Option<JobOutcome>> {
         find::outcome(self.db(), id, owner, bytes).await
     }
 
@@ -125,7 +126,7 @@ impl Store {
             end::delete(&mut tx, &[job]).await?;
             Removed::Deleted
         } else {
-            end::end(&mut tx, vec![job], &Outcome::Cancelled).await?;
+            end::end(&mut tx, vec![job], &JobOutcome::Cancelled).await?;
             Removed::Cancelled
         };
         tx.commit().await?;
@@ -155,7 +156,7 @@ impl Store {
         most_lines: usize,
         max_running: usize,
     ) -> Result<Vec<Claim>> {
-        let demand = Demand {
+        let demand = ClaimRequest {
             route: route.to_owned(),
             most,
             most_lines,
@@ -174,7 +175,7 @@ impl Store {
     }
 
     /// Stores the result. Returns false if the hold has been revoked. It can be repeated after an error.
-    pub async fn finish(&self, hold: &Hold, response: Response) -> Result<bool> {
+    pub async fn finish(&self, hold: &Hold, response: JobResponse) -> Result<bool> {
         self.write(|reply| Write::Release((hold.clone(), Release::Finish(response)), reply))
             .await
     }
@@ -189,16 +190,16 @@ impl Store {
     }
 
     /// Ends some queued jobs of a route with this response, and returns their number.
-    pub async fn fail_queued(&self, route: &str, response: Response) -> Result<u64> {
+    pub async fn fail_queued(&self, route: &str, response: JobResponse) -> Result<u64> {
         let mut tx = self.db().write().await?;
         let jobs = claim::front(&mut tx, route, PAGE_ROWS, &[]).await?;
-        let count = end::end(&mut tx, jobs, &Outcome::Response(response)).await?;
+        let count = end::end(&mut tx, jobs, &JobOutcome::Response(response)).await?;
         tx.commit().await?;
         Ok(count as u64)
     }
 
     /// Returns the routes that have unfinished jobs.
-    pub async fn backlog(&self) -> Result<Vec<Backlog>> {
+    pub async fn backlog(&self) -> Result<Vec<RouteBacklog>> {
         find::backlog(self.db()).await
     }
 
@@ -256,7 +257,7 @@ impl Store {
         })
     }
 
-    async fn write<T>(&self, write: impl FnOnce(Reply<T>) -> Write) -> Result<T> {
+    async fn write<T>(&self, write: impl FnOnce(WriteReply<T>) -> Write) -> Result<T> {
         let stopped = || Error::unavailable("the gateway is stopping");
         let (reply, answer) = oneshot::channel();
         let write = write(reply);

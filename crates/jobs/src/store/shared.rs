@@ -13,14 +13,14 @@ use crate::location::Location;
 use crate::sql::{Db, Tx, blocking, params};
 
 #[derive(Debug, Clone, Copy)]
-pub struct Options {
+pub struct StoreOptions {
     /// New work is refused above this size, or above half of it for one key.
     pub max_bytes: u64,
     /// Other gateways take over the jobs of this one after it has been silent for this time.
     pub lease: Duration,
 }
 
-impl Default for Options {
+impl Default for StoreOptions {
     fn default() -> Self {
         Self {
             max_bytes: 10 << 30,
@@ -29,9 +29,9 @@ impl Default for Options {
     }
 }
 
-pub(super) struct Shared {
+pub(super) struct StoreShared {
     pub(super) db: Db,
-    pub(super) options: Options,
+    pub(super) options: StoreOptions,
     /// Identifies this run of the gateway.
     pub(super) runner: i64,
     pub(super) holds: Holds,
@@ -40,8 +40,8 @@ pub(super) struct Shared {
     presence: OnceCell<Option<Presence>>,
 }
 
-impl Shared {
-    pub(super) fn new(location: Location, options: Options) -> Self {
+impl StoreShared {
+    pub(super) fn new(location: Location, options: StoreOptions) -> Self {
         Self {
             db: Db::new(location),
             options,

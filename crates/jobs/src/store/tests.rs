@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::*;
 use crate::job::{Idempotency, Message};
-use crate::lines::{self, Line};
+use crate::lines::{self, BulkLine};
 use crate::sql::audit;
 use crate::testing::{each_location, each_store};
 
@@ -41,8 +41,8 @@ fn keyed(key: &str, body: &str) -> NewJob {
     }
 }
 
-fn ok(body: &str) -> Response {
-    Response {
+fn ok(body: &str) -> JobResponse {
+    JobResponse {
         code: 200,
         message: message(body),
     }
@@ -51,9 +51,9 @@ fn ok(body: &str) -> Response {
 fn quick(location: &Location) -> Store {
     Store::new(
         location.clone(),
-        Options {
+        StoreOptions {
             lease: Duration::from_millis(200),
-            ..Options::default()
+            ..StoreOptions::default()
         },
     )
 }
@@ -74,12 +74,12 @@ async fn next(store: &Store) -> Result<Claim> {
     eventually(async || Ok(store.claim("a", 1, 1, ALL).await?.pop())).await
 }
 
-async fn outcome(store: &Store, id: &str) -> Result<Outcome> {
+async fn outcome(store: &Store, id: &str) -> Result<JobOutcome> {
     eventually(async || Ok(store.outcome(id, "me", 0).await?)).await
 }
 
 async fn add_lines(store: &Store, numbers: std::ops::Range<u64>) -> Result<()> {
-    let lines = numbers.map(|number| Line {
+    let lines = numbers.map(|number| BulkLine {
         number,
         custom_id: "\0\u{1}0".into(),
         body: "line".into(),
@@ -102,7 +102,7 @@ async fn a_job_keeps_its_first_result_for_its_owner() -> Result<()> {
         eventually(async || Ok(store.job(id, "me").await?.filter(|job| job.progress == Some(0.4)))).await?;
         assert!(store.finish(&claim.hold, ok("first")).await?);
         assert!(store.finish(&claim.hold, ok("again")).await?);
-        assert_eq!(outcome(&store, id).await?, Outcome::Response(ok("first")));
+        assert_eq!(outcome(&store, id).await?, JobOutcome::Response(ok("first")));
         for other in ["", "you", "me\0"] {
             assert_eq!(store.job(id, other).await?, None);
             assert_eq!(store.outcome(id, other, 0).await?, None);
@@ -120,7 +120,7 @@ async fn a_job_keeps_its_first_result_for_its_owner() -> Result<()> {
 #[tokio::test]
 async fn gateways_that_start_together_share_tables_keys_and_jobs() -> Result<()> {
     each_location(async |location| {
-        let stores = [(); 4].map(|()| Store::new(location.clone(), Options::default()));
+        let stores = [(); 4].map(|()| Store::new(location.clone(), StoreOptions::default()));
         let ids: HashSet<_> = try_join_all(stores.iter().map(Store::id))
             .await?
             .into_iter()
@@ -238,7 +238,7 @@ async fn only_failures_use_attempts() -> Result<()> {
             assert!(!store.finish(&claim.hold, ok("late")).await?);
         }
         assert_eq!(next(&store).await?.attempt, 2);
-        assert_eq!(outcome(&store, &id).await?, Outcome::Interrupted);
+        assert_eq!(outcome(&store, &id).await?, JobOutcome::Interrupted);
 
         let once = store
             .submit(NewJob {
@@ -248,7 +248,7 @@ async fn only_failures_use_attempts() -> Result<()> {
             .await?
             .job
             .id;
-        let demand = Demand {
+        let demand = ClaimRequest {
             route: "a".into(),
             most: 1,
             most_lines: 0,
@@ -258,7 +258,7 @@ async fn only_failures_use_attempts() -> Result<()> {
         // This claim is committed, but never reaches a caller of `claim`.
         assert_eq!(store.write(|reply| Write::Claim(demand, reply)).await?.len(), 1);
         store.requeue(&next(&store).await?.hold, Retry::Stopped).await?;
-        assert_eq!(outcome(&store, &once).await?, Outcome::Interrupted);
+        assert_eq!(outcome(&store, &once).await?, JobOutcome::Interrupted);
         Ok(())
     })
     .await
@@ -275,7 +275,7 @@ async fn a_silent_gateway_loses_its_job_and_cannot_store_a_result() -> Result<()
         assert!(!silent.requeue(&old.hold, Retry::Failed).await?);
         assert!(other.finish(&new.hold, ok("new")).await?);
         assert!(!silent.finish(&old.hold, ok("old")).await?);
-        assert_eq!(outcome(&silent, &id).await?, Outcome::Response(ok("new")));
+        assert_eq!(outcome(&silent, &id).await?, JobOutcome::Response(ok("new")));
         Ok(())
     })
     .await
@@ -341,7 +341,7 @@ async fn jobs_expire_and_are_then_deleted() -> Result<()> {
             expiring(HOUR).await?.job.id,
             expiring(Duration::ZERO).await?.job.id,
         );
-        assert_eq!(outcome(&store, &kept).await?, Outcome::Expired);
+        assert_eq!(outcome(&store, &kept).await?, JobOutcome::Expired);
         eventually(async || Ok(store.job(&deleted, "me").await?.is_none().then_some(()))).await?;
         let request = message("body").size() + crate::tables::FILE_ROW_BYTES as u64;
         assert_eq!(store.bytes(None).await?, Message::default().size() + request);
@@ -355,9 +355,9 @@ async fn one_key_gets_half_of_the_store() -> Result<()> {
     each_location(async |location| {
         let store = Store::new(
             location,
-            Options {
+            StoreOptions {
                 max_bytes: 4 * message("").size(),
-                ..Options::default()
+                ..StoreOptions::default()
             },
         );
         let owners = ["me", "me", "me", "you", "", "third"];
@@ -411,9 +411,9 @@ async fn sqlite_is_private_durable_and_reuses_space() -> Result<()> {
     let open = || {
         Store::new(
             directory.path().join("jobs.db").into(),
-            Options {
+            StoreOptions {
                 lease: HOUR,
-                ..Options::default()
+                ..StoreOptions::default()
             },
         )
     };
@@ -485,7 +485,7 @@ async fn use_everything(store: &Store) -> Result<()> {
     store.backlog().await?;
     store.job(&last, "me").await?;
     let mut tx = store.db().write().await?;
-    lines::end(&mut tx, "batch", Outcome::Cancelled).await?;
+    lines::end(&mut tx, "batch", JobOutcome::Cancelled).await?;
     lines::delete(&mut tx, "batch", 9).await?;
     tx.commit().await?;
     lines::finished(store.db(), "batch").await?;

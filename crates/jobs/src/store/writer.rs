@@ -6,25 +6,25 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::shared::Shared;
+use super::shared::StoreShared;
 use crate::error::{Error, Result};
 use crate::hold::{Claim, Hold};
 use crate::job::{Submitted, Webhook};
 use crate::sql::Tx;
-use crate::tables::claim::{self, Demand};
+use crate::tables::claim::{self, ClaimRequest};
 use crate::tables::end::{self, Release};
 use crate::tables::space::Space;
 use crate::tables::submit::{self, Submission};
 use crate::tables::{PAGE_BYTES, PAGE_ROWS, webhooks};
 
-pub(super) type Reply<T> = oneshot::Sender<Result<T>>;
+pub(super) type WriteReply<T> = oneshot::Sender<Result<T>>;
 
 pub(super) enum Write {
-    Submit(Box<Submission>, Reply<Submitted>),
-    Release((Hold, Release), Reply<bool>),
-    Claim(Demand, Reply<Vec<Claim>>),
-    Start(Hold, Reply<()>),
-    Webhook((Webhook, bool), Reply<()>),
+    Submit(Box<Submission>, WriteReply<Submitted>),
+    Release((Hold, Release), WriteReply<bool>),
+    Claim(ClaimRequest, WriteReply<Vec<Claim>>),
+    Start(Hold, WriteReply<()>),
+    Webhook((Webhook, bool), WriteReply<()>),
 }
 
 impl Write {
@@ -53,7 +53,7 @@ struct Answers {
     claimed: Vec<Vec<Claim>>,
 }
 
-pub(super) async fn run(shared: Arc<Shared>, mut writes: mpsc::Receiver<Write>) {
+pub(super) async fn run(shared: Arc<StoreShared>, mut writes: mpsc::Receiver<Write>) {
     while let Some(first) = writes.recv().await {
         let tx = shared.db.write_large(&[first.body()]).await;
         let mut bytes = first.size();
@@ -72,7 +72,7 @@ pub(super) async fn run(shared: Arc<Shared>, mut writes: mpsc::Receiver<Write>) 
     }
 }
 
-async fn write_group(shared: &Shared, tx: Tx, mut group: Vec<Write>) {
+async fn write_group(shared: &StoreShared, tx: Tx, mut group: Vec<Write>) {
     match commit(shared, tx, &mut group, false).await {
         Ok(answers) => reply(shared, group, Ok(answers)),
         // Perhaps only the answer to the commit was lost.
@@ -86,14 +86,19 @@ async fn write_group(shared: &Shared, tx: Tx, mut group: Vec<Write>) {
     }
 }
 
-async fn repeat(shared: &Shared, mut group: Vec<Write>) {
+async fn repeat(shared: &StoreShared, mut group: Vec<Write>) {
     let bodies = Vec::from_iter(group.iter().map(Write::body));
     let answers =
         async { commit(shared, shared.db.write_large(&bodies).await?, &mut group, true).await }.await;
     reply(shared, group, answers);
 }
 
-async fn commit(shared: &Shared, mut tx: Tx, group: &mut Vec<Write>, is_repeated: bool) -> Result<Answers> {
+async fn commit(
+    shared: &StoreShared,
+    mut tx: Tx,
+    group: &mut Vec<Write>,
+    is_repeated: bool,
+) -> Result<Answers> {
     // These clients have left, or have got an error.
     group.retain(|write| !matches!(write, Write::Submit(_, reply) if reply.is_closed()));
     let (mut submissions, mut attempts, mut demands, mut starts, mut tries) =
@@ -135,7 +140,7 @@ async fn commit(shared: &Shared, mut tx: Tx, group: &mut Vec<Write>, is_repeated
     Ok(answers)
 }
 
-fn reply(shared: &Shared, group: Vec<Write>, answers: Result<Answers>) {
+fn reply(shared: &StoreShared, group: Vec<Write>, answers: Result<Answers>) {
     let error = answers.as_ref().err().cloned();
     let mut answers = answers.unwrap_or_default();
     if answers.submitted.iter().any(Result::is_ok) {
@@ -157,7 +162,7 @@ fn reply(shared: &Shared, group: Vec<Write>, answers: Result<Answers>) {
     }
 }
 
-fn send<T>(reply: Reply<T>, answer: Option<Result<T>>, error: &Option<Error>) {
+fn send<T>(reply: WriteReply<T>, answer: Option<Result<T>>, error: &Option<Error>) {
     if let Some(answer) = error.clone().map(Err).or(answer) {
         // If the caller has left, the keeper returns its claims to the queue.
         let _ = reply.send(answer);

@@ -4,17 +4,17 @@ use std::collections::HashMap;
 
 use tokio::time::Instant;
 
-use super::end::{self, Entry};
+use super::end::{self, JobRow};
 use super::{PAGE_ROWS, limit_bytes};
 use crate::error::Result;
 use crate::hold::{Claim, Fence, Hold};
-use crate::job::{Message, OtherRunners, Outcome, time_between};
-use crate::sql::{Db, Tx, Value, first_int, millis, params};
+use crate::job::{JobOutcome, Message, OtherRunners, time_between};
+use crate::sql::{Db, SqlValue, Tx, first_int, millis, params};
 
 /// The jobs of a gateway that has been silent for this many milliseconds do not hold back others.
 const SILENT: i64 = 5000;
 
-pub(crate) struct Demand {
+pub(crate) struct ClaimRequest {
     pub(crate) route: String,
     pub(crate) most: usize,
     pub(crate) most_lines: usize,
@@ -23,9 +23,9 @@ pub(crate) struct Demand {
 }
 
 /// Returns the first queued jobs, up to a page, without the lines of the `paused` batches.
-pub(crate) async fn front(tx: &mut Tx, route: &str, most: usize, paused: &[String]) -> Result<Vec<Entry>> {
+pub(crate) async fn front(tx: &mut Tx, route: &str, most: usize, paused: &[String]) -> Result<Vec<JobRow>> {
     let mut params = params![route, most.min(PAGE_ROWS)];
-    params.extend(paused.iter().map(Value::from));
+    params.extend(paused.iter().map(SqlValue::from));
     let others =
         Vec::from_iter((3..=params.len()).map(|at| format!(" AND coalesce(batch, '') <> ${at}"))).concat();
     let condition = format!("status = 'queued' AND route = $1{others} ORDER BY lane, ticket LIMIT $2");
@@ -35,7 +35,7 @@ pub(crate) async fn front(tx: &mut Tx, route: &str, most: usize, paused: &[Strin
 }
 
 /// Leaves large requests to [`read_requests`].
-pub(crate) async fn claim(db: &Db, tx: &mut Tx, runner: i64, demand: &Demand) -> Result<Vec<Claim>> {
+pub(crate) async fn claim(db: &Db, tx: &mut Tx, runner: i64, demand: &ClaimRequest) -> Result<Vec<Claim>> {
     let now = tx.now();
     let running = "SELECT count(*) FROM mosec_jobs WHERE status = 'running' AND route = $1
         AND (runner = $2 OR runner IN (SELECT id FROM mosec_runners WHERE renewed > $3))";
@@ -51,7 +51,7 @@ pub(crate) async fn claim(db: &Db, tx: &mut Tx, runner: i64, demand: &Demand) ->
         .min(demand.max_running.saturating_sub(running as usize));
     let front = front(tx, &demand.route, most, &demand.paused_batches).await?;
     let (mut jobs, expired): (Vec<_>, _) = front.into_iter().partition(|job| job.expires > now);
-    end::end(tx, expired, &Outcome::Expired).await?;
+    end::end(tx, expired, &JobOutcome::Expired).await?;
     let singles = jobs.partition_point(|job| job.batch.is_none());
     jobs.truncate(singles.saturating_add(demand.most_lines));
 

@@ -6,8 +6,8 @@ use super::{bodies, kept, space};
 use crate::counters::{self, Counter};
 use crate::error::Result;
 use crate::hold::{Fence, Hold};
-use crate::job::{Outcome, Response, Retry, Status};
-use crate::sql::{Row, Tx, Value, params};
+use crate::job::{JobOutcome, JobResponse, Retry, Status};
+use crate::sql::{Row, SqlValue, Tx, params};
 
 const SELECT: &str =
     "SELECT seq, token, id, route, owner, status, attempt, max_attempts, progress, created, expires,
@@ -16,7 +16,7 @@ const SELECT: &str =
 
 /// A job without its message.
 #[derive(Clone)]
-pub(crate) struct Entry {
+pub(crate) struct JobRow {
     pub(crate) fence: Fence,
     pub(crate) id: String,
     pub(crate) route: String,
@@ -34,7 +34,7 @@ pub(crate) struct Entry {
     pub(crate) files: String,
 }
 
-impl Entry {
+impl JobRow {
     fn read(row: &Row) -> Self {
         Self {
             fence: Fence {
@@ -58,40 +58,44 @@ impl Entry {
     }
 }
 
-pub(crate) async fn select(tx: &mut Tx, condition: &str, params: Vec<Value>) -> Result<Vec<Entry>> {
+pub(crate) async fn select(tx: &mut Tx, condition: &str, params: Vec<SqlValue>) -> Result<Vec<JobRow>> {
     Ok(tx
         .query(&format!("{SELECT} {condition}"), params)
         .await?
         .iter()
-        .map(Entry::read)
+        .map(JobRow::read)
         .collect())
 }
 
 /// Like [`select`], for a condition with `{list}`.
-pub(crate) async fn select_list(tx: &mut Tx, condition: &str, list: &[Value]) -> Result<Vec<Entry>> {
+pub(crate) async fn select_list(tx: &mut Tx, condition: &str, list: &[SqlValue]) -> Result<Vec<JobRow>> {
     let rows = tx
         .query_list(&format!("{SELECT} {condition}"), params![], list)
         .await?;
-    Ok(rows.iter().map(Entry::read).collect())
+    Ok(rows.iter().map(JobRow::read).collect())
 }
 
-pub(super) fn seqs<'a>(jobs: impl IntoIterator<Item = &'a Entry>) -> Vec<Value> {
+pub(super) fn seqs<'a>(jobs: impl IntoIterator<Item = &'a JobRow>) -> Vec<SqlValue> {
     jobs.into_iter().map(|job| job.fence.seq.into()).collect()
 }
 
 /// How an attempt ended.
 pub(crate) enum Release {
-    Finish(Response),
+    Finish(JobResponse),
     Requeue(Retry),
 }
 
 /// Returns for each attempt whether it was the current one. A repeated result changes nothing, and also gets `true`.
 pub(crate) async fn release(tx: &mut Tx, attempts: &[&(Hold, Release)]) -> Result<Vec<bool>> {
-    let list: Vec<Value> = attempts.iter().map(|(hold, _)| hold.fence().seq.into()).collect();
+    let list: Vec<SqlValue> = attempts.iter().map(|(hold, _)| hold.fence().seq.into()).collect();
     let rows = tx
         .query_list(&format!("{SELECT} seq IN {{list}}"), params![], &list)
         .await?;
-    let mut jobs: HashMap<_, _> = rows.iter().map(Entry::read).map(|job| (job.fence, job)).collect();
+    let mut jobs: HashMap<_, _> = rows
+        .iter()
+        .map(JobRow::read)
+        .map(|job| (job.fence, job))
+        .collect();
     let answers = attempts
         .iter()
         .map(|(hold, _)| jobs.contains_key(&hold.fence()))
@@ -106,7 +110,7 @@ pub(crate) async fn release(tx: &mut Tx, attempts: &[&(Hold, Release)]) -> Resul
                 Release::Finish(response) if bodies::is_lost(tx, &response.message).await? => {
                     returned.push((job, Retry::Stopped))
                 }
-                Release::Finish(response) => ended.push((job, Outcome::Response(response.clone()))),
+                Release::Finish(response) => ended.push((job, JobOutcome::Response(response.clone()))),
                 Release::Requeue(retry) => returned.push((job, *retry)),
             }
         }
@@ -118,7 +122,7 @@ pub(crate) async fn release(tx: &mut Tx, attempts: &[&(Hold, Release)]) -> Resul
 }
 
 /// Returns running jobs to their places in the queue, or ends those that may not start again.
-pub(crate) async fn requeue(tx: &mut Tx, jobs: Vec<(Entry, Retry)>) -> Result<()> {
+pub(crate) async fn requeue(tx: &mut Tx, jobs: Vec<(JobRow, Retry)>) -> Result<()> {
     let (mut counted, mut refunded, mut exhausted) = (Vec::new(), Vec::new(), Vec::new());
     for (job, retry) in jobs {
         match retry {
@@ -131,20 +135,20 @@ pub(crate) async fn requeue(tx: &mut Tx, jobs: Vec<(Entry, Retry)>) -> Result<()
         progress = NULL, started = NULL WHERE seq IN {list}";
     tx.query_list(sql, params![0_i64], &seqs(&counted)).await?;
     tx.query_list(sql, params![1_i64], &seqs(&refunded)).await?;
-    end(tx, exhausted, &Outcome::Interrupted).await.map(drop)
+    end(tx, exhausted, &JobOutcome::Interrupted).await.map(drop)
 }
 
 /// Ends unfinished jobs regardless of their attempts, and returns their number.
-pub(crate) async fn end(tx: &mut Tx, jobs: Vec<Entry>, outcome: &Outcome) -> Result<usize> {
+pub(crate) async fn end(tx: &mut Tx, jobs: Vec<JobRow>, outcome: &JobOutcome) -> Result<usize> {
     let ended: Vec<_> = jobs.into_iter().map(|job| (job, outcome.clone())).collect();
     store_outcomes(tx, &ended, "token = NULL").await?;
     Ok(ended.len())
 }
 
 /// `change` is the SQL for a further column, in which `$2` is the time.
-async fn store_outcomes(tx: &mut Tx, ended: &[(Entry, Outcome)], change: &str) -> Result<()> {
+async fn store_outcomes(tx: &mut Tx, ended: &[(JobRow, JobOutcome)], change: &str) -> Result<()> {
     let (mut messages, mut webhooks) = (Vec::new(), Vec::new());
-    let mut by_status: HashMap<Status, Vec<Value>> = HashMap::new();
+    let mut by_status: HashMap<Status, Vec<SqlValue>> = HashMap::new();
     for (job, outcome) in ended {
         let (code, message) = outcome.to_stored();
         counters::add(tx, Counter::Unfinished, &job.route, -1);
@@ -180,7 +184,7 @@ async fn store_outcomes(tx: &mut Tx, ended: &[(Entry, Outcome)], change: &str) -
     }
     for (job, outcome) in ended {
         let result = match outcome {
-            Outcome::Response(response) => response.message.file_id(),
+            JobOutcome::Response(response) => response.message.file_id(),
             _ => None,
         };
         if result.is_some() || !job.files.is_empty() {
@@ -216,7 +220,7 @@ async fn store_outcomes(tx: &mut Tx, ended: &[(Entry, Outcome)], change: &str) -
 }
 
 /// Deletes finished jobs.
-pub(crate) async fn delete(tx: &mut Tx, jobs: &[Entry]) -> Result<()> {
+pub(crate) async fn delete(tx: &mut Tx, jobs: &[JobRow]) -> Result<()> {
     for job in jobs {
         counters::add_bytes(tx, &job.owner, -(job.size as i64));
         for id in job.files.split_whitespace() {
@@ -226,7 +230,7 @@ pub(crate) async fn delete(tx: &mut Tx, jobs: &[Entry]) -> Result<()> {
     let failed = jobs
         .iter()
         .filter(|job| job.batch.is_none() && job.status == Status::Failed);
-    let failed = Vec::from_iter(failed.map(|job| Value::from(&job.id)));
+    let failed = Vec::from_iter(failed.map(|job| SqlValue::from(&job.id)));
     kept::discard(tx, &failed).await?;
     let list = seqs(jobs);
     tx.query_list("DELETE FROM mosec_messages WHERE seq IN {list}", params![], &list)

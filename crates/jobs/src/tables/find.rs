@@ -2,7 +2,7 @@
 
 use crate::error::Result;
 use crate::hold::FULL_PROGRESS;
-use crate::job::{Backlog, FILE_CODE, Job, Outcome, Status, time_between};
+use crate::job::{FILE_CODE, Job, JobOutcome, RouteBacklog, Status, time_between};
 use crate::sql::{Db, Row, params};
 
 /// Selects the single job with the ID `$1`, if the owner `$2` may see it.
@@ -64,16 +64,16 @@ pub(crate) async fn status_and_size(db: &Db, id: &str, owner: &str) -> Result<Op
     Ok(row.map(|row| (Status::from_stored(&row.text(0)), row.count(1))))
 }
 
-pub(crate) async fn outcome(db: &Db, id: &str, owner: &str, bytes: u64) -> Result<Option<Outcome>> {
+pub(crate) async fn outcome(db: &Db, id: &str, owner: &str, bytes: u64) -> Result<Option<JobOutcome>> {
     let sql = format!(
         "SELECT code, head, body FROM mosec_jobs JOIN mosec_messages USING (seq) WHERE {OWNED} AND code IS NOT NULL"
     );
     let row = db.read_large(&sql, params![id, owner], bytes).await?.pop();
-    Ok(row.map(|row| Outcome::from_stored(row.int(0), row.bytes(1), row.bytes(2))))
+    Ok(row.map(|row| JobOutcome::from_stored(row.int(0), row.bytes(1), row.bytes(2))))
 }
 
 /// Leaves out a route whose lines all wait behind those of other routes, because it must not keep their GPU.
-pub(crate) async fn backlog(db: &Db) -> Result<Vec<Backlog>> {
+pub(crate) async fn backlog(db: &Db) -> Result<Vec<RouteBacklog>> {
     let sql = "SELECT name, value,
         (SELECT count(*) FROM mosec_jobs WHERE status = 'running' AND route = name),
         (SELECT min(created) FROM mosec_jobs WHERE status = 'running' AND route = name),
@@ -87,7 +87,7 @@ pub(crate) async fn backlog(db: &Db) -> Result<Vec<Backlog>> {
     let now = db.now().await?;
     let backlogs = rows.iter().filter_map(|row| {
         let oldest = (3..6).filter_map(|column| row.opt_int(column)).min()?;
-        Some(Backlog {
+        Some(RouteBacklog {
             route: row.text(0),
             queued: row.count(1).saturating_sub(row.count(2)),
             running: row.count(2),

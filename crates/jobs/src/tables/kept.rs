@@ -7,13 +7,13 @@ use super::FILE_ROW_BYTES;
 use super::bodies::{self, MARGIN_MS};
 use crate::counters;
 use crate::error::Result;
-use crate::sql::{Tx, Value, params};
+use crate::sql::{SqlValue, Tx, params};
 
 /// Sorts after the IDs of files and batches, and before those of jobs.
 pub(crate) const BEFORE_JOBS: &str = "j";
 
 /// Copies the requests of single jobs that have just failed, before their responses replace them.
-pub(super) async fn keep(tx: &mut Tx, seqs: &[Value]) -> Result<()> {
+pub(super) async fn keep(tx: &mut Tx, seqs: &[SqlValue]) -> Result<()> {
     let from = "FROM mosec_jobs JOIN mosec_messages USING (seq) WHERE seq IN {list}";
     let sql = format!(
         "INSERT INTO mosec_files (id, owner, purpose, bytes, created, expires)
@@ -30,7 +30,7 @@ pub(super) async fn keep(tx: &mut Tx, seqs: &[Value]) -> Result<()> {
 }
 
 /// Replaces the responses of these jobs with their requests. Returns the IDs of those that still had one.
-pub(crate) async fn restore(tx: &mut Tx, ids: &[Value]) -> Result<Vec<Value>> {
+pub(crate) async fn restore(tx: &mut Tx, ids: &[SqlValue]) -> Result<Vec<SqlValue>> {
     let from = "FROM mosec_files AS f JOIN mosec_jobs AS j ON j.id = f.id AND j.batch IS NULL
         WHERE f.id IN {list} AND j.id IN {list} AND f.expires <> 0";
     let sql =
@@ -52,7 +52,7 @@ pub(crate) async fn restore(tx: &mut Tx, ids: &[Value]) -> Result<Vec<Value>> {
 }
 
 /// Frees the requests of deleted jobs. Leaves large ones to the cleanup of files, because a page of them may have gigabytes.
-pub(super) async fn discard(tx: &mut Tx, ids: &[Value]) -> Result<()> {
+pub(super) async fn discard(tx: &mut Tx, ids: &[SqlValue]) -> Result<()> {
     let sql = "UPDATE mosec_files SET expires = 0 WHERE id IN {list} AND expires <> 0 AND bytes > 65536 RETURNING owner, bytes";
     for row in tx.query_list(sql, params![], ids).await? {
         counters::add_bytes(tx, &row.text(0), -row.int(1) - FILE_ROW_BYTES);
@@ -60,9 +60,9 @@ pub(super) async fn discard(tx: &mut Tx, ids: &[Value]) -> Result<()> {
     delete(tx, ids).await
 }
 
-pub(super) async fn delete(tx: &mut Tx, ids: &[Value]) -> Result<()> {
+pub(super) async fn delete(tx: &mut Tx, ids: &[SqlValue]) -> Result<()> {
     for id in ids {
-        if let Value::Text(Some(id)) = id
+        if let SqlValue::Text(Some(id)) = id
             && id.starts_with(bodies::PREFIX)
         {
             bodies::discard(tx, id).await?;
@@ -81,7 +81,7 @@ pub(super) async fn delete(tx: &mut Tx, ids: &[Value]) -> Result<()> {
 }
 
 /// Returns the IDs of requests of `owner`, or of all if it is empty, that have `bytes` together. `None` if they are too few.
-pub(super) async fn find_spare(tx: &mut Tx, owner: &str, bytes: u64) -> Result<Option<Vec<Value>>> {
+pub(super) async fn find_spare(tx: &mut Tx, owner: &str, bytes: u64) -> Result<Option<Vec<SqlValue>>> {
     let whose = if owner.is_empty() { "''" } else { "owner" };
     let sql = format!(
         "SELECT id, bytes FROM mosec_files WHERE {whose} = $1 AND id > $2 AND expires <> 0 ORDER BY id LIMIT $3"
@@ -91,7 +91,7 @@ pub(super) async fn find_spare(tx: &mut Tx, owner: &str, bytes: u64) -> Result<O
     let mut rows = bodies::spare(tx, owner).await?;
     rows.extend(tx.query(&sql, params![owner, BEFORE_JOBS, most]).await?);
     for row in rows {
-        ids.push(Value::from(row.text(0)));
+        ids.push(SqlValue::from(row.text(0)));
         freed += row.count(1) + FILE_ROW_BYTES as u64;
         if freed >= bytes {
             return Ok(Some(ids));

@@ -7,7 +7,7 @@ use super::{bodies, find};
 use crate::counters::{self, Counter};
 use crate::error::{Error, Result};
 use crate::job::{Job, Message, NewJob, Status, Submitted, hash, new_id};
-use crate::sql::{Tx, Value, first_int, millis, params};
+use crate::sql::{SqlValue, Tx, first_int, millis, params};
 
 /// A job with its ID, which stays the same if a commit has to be repeated.
 pub(crate) struct Submission {
@@ -83,15 +83,15 @@ pub(crate) async fn submit(
 }
 
 async fn find_known(tx: &mut Tx, submissions: &[&Submission], is_repeated: bool) -> Result<Known> {
-    let keys: Vec<Value> = submissions
+    let keys: Vec<SqlValue> = submissions
         .iter()
         .filter_map(|each| each.key.as_ref())
-        .map(Value::from)
+        .map(SqlValue::from)
         .collect();
     let by_key = find::select_jobs("idempotency_key IS NOT NULL AND idempotency_key IN {list}");
     let mut rows = tx.query_list(&by_key, params![], &keys).await?;
     if is_repeated {
-        let ids: Vec<Value> = submissions.iter().map(|each| Value::from(&each.id)).collect();
+        let ids: Vec<SqlValue> = submissions.iter().map(|each| SqlValue::from(&each.id)).collect();
         let by_id = find::select_jobs("batch IS NULL AND id IN {list}");
         rows.extend(tx.query_list(&by_id, params![], &ids).await?);
     }
@@ -148,8 +148,8 @@ async fn add(
 /// Collects the rows of single jobs or of lines.
 pub(crate) struct NewRows {
     pub(crate) last_seq: i64,
-    jobs: Vec<Vec<Value>>,
-    messages: Vec<Vec<Value>>,
+    jobs: Vec<Vec<SqlValue>>,
+    messages: Vec<Vec<SqlValue>>,
 }
 
 impl NewRows {
@@ -163,7 +163,7 @@ impl NewRows {
     }
 
     /// `more` has the values for the columns that `insert` gets.
-    pub(crate) fn push(&mut self, tx: &mut Tx, job: &NewJob, request: Message, more: Vec<Value>) {
+    pub(crate) fn push(&mut self, tx: &mut Tx, job: &NewJob, request: Message, more: Vec<SqlValue>) {
         self.last_seq += 1;
         counters::add(tx, Counter::Unfinished, &job.route, 1);
         counters::add_bytes(tx, &job.owner, request.size() as i64);

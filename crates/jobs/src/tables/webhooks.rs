@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::error::Result;
 use crate::job::Webhook;
-use crate::sql::{Db, Tx, Value, millis, params};
+use crate::sql::{Db, SqlValue, Tx, millis, params};
 
 /// Time for one try. After it, another gateway may send the notification.
 const TRY: Duration = Duration::from_secs(30);
@@ -33,7 +33,7 @@ pub(crate) async fn take_due(db: &Db, most: usize) -> Result<Vec<Webhook>> {
     let due =
         "SELECT job, url, status, tries, created FROM mosec_webhooks WHERE due <= $1 ORDER BY due LIMIT $2";
     let rows = tx.query(due, params![tx.now(), most]).await?;
-    let jobs: Vec<Value> = rows.iter().map(|row| row.text(0).into()).collect();
+    let jobs: Vec<SqlValue> = rows.iter().map(|row| row.text(0).into()).collect();
     let hide = "UPDATE mosec_webhooks SET due = $1, tries = tries + 1 WHERE job IN {list}";
     tx.query_list(hide, params![tx.now() + millis(TRY)], &jobs)
         .await?;
@@ -57,7 +57,7 @@ pub(crate) async fn take_due(db: &Db, most: usize) -> Result<Vec<Webhook>> {
 
 /// Records for each notification whether it was delivered. A retried job may already have a newer one, which stays.
 pub(crate) async fn record(tx: &mut Tx, tries: &[&(Webhook, bool)]) -> Result<()> {
-    let jobs = Vec::from_iter(tries.iter().map(|(webhook, _)| Value::from(&webhook.job)));
+    let jobs = Vec::from_iter(tries.iter().map(|(webhook, _)| SqlValue::from(&webhook.job)));
     let rows = tx
         .query_list(
             "SELECT job, created FROM mosec_webhooks WHERE job IN {list}",
@@ -79,7 +79,7 @@ pub(crate) async fn record(tx: &mut Tx, tries: &[&(Webhook, bool)]) -> Result<()
                 .entry(tx.now() + (500_i64 << webhook.tries.min(9)))
                 .or_default(),
         };
-        list.push(Value::from(&webhook.job));
+        list.push(SqlValue::from(&webhook.job));
     }
     for (due, jobs) in postponed {
         tx.query_list(

@@ -4,8 +4,8 @@
 //! a part, bit 14 makes it returnable, and the other bits are its waiting time. If only bit 14 is set, it marks a whole
 //! batch whose lists are movable.
 
-use super::{Frame, Kind};
-use crate::values::{Offer, Part};
+use super::{Frame, FrameKind};
+use crate::values::{Offer, PartialBatch};
 
 const PART: u16 = 1 << 15;
 const RETURNABLE: u16 = 1 << 14;
@@ -16,7 +16,7 @@ pub(super) fn encode(frame: &Frame) -> u16 {
     match frame {
         Frame::Batch(batch) if batch.is_movable => RETURNABLE,
         Frame::Batch(batch) => batch.part.map_or(0, |part| {
-            PART | (RETURNABLE * u16::from(part.is_returnable)) | part.wait.min(Part::MAX_WAIT)
+            PART | (RETURNABLE * u16::from(part.is_returnable)) | part.wait.min(PartialBatch::MAX_WAIT)
         }),
         Frame::Window { window, .. } => {
             let offer = match window.offer {
@@ -31,19 +31,19 @@ pub(super) fn encode(frame: &Frame) -> u16 {
     }
 }
 
-pub(super) fn is_valid(kind: Kind, field: u16) -> bool {
+pub(super) fn is_valid(kind: FrameKind, field: u16) -> bool {
     field == 0
-        || (kind == Kind::Batch && (is_movable(field) || part(field).is_some()))
-        || (kind == Kind::Window && field & !(OFFER | SHARED) == 0)
+        || (kind == FrameKind::Batch && (is_movable(field) || part(field).is_some()))
+        || (kind == FrameKind::Window && field & !(OFFER | SHARED) == 0)
 }
 
 pub(super) fn is_movable(field: u16) -> bool {
     field == RETURNABLE
 }
 
-pub(super) fn part(field: u16) -> Option<Part> {
-    (field & PART != 0).then_some(Part {
-        wait: field & Part::MAX_WAIT,
+pub(super) fn part(field: u16) -> Option<PartialBatch> {
+    (field & PART != 0).then_some(PartialBatch {
+        wait: field & PartialBatch::MAX_WAIT,
         is_returnable: field & RETURNABLE != 0,
     })
 }

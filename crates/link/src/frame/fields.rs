@@ -5,9 +5,9 @@ use bytes::Bytes;
 use super::FrameError;
 
 /// Reads numbers one after the other. Contains the bytes that have not been read yet.
-pub(super) struct Fields<'a>(pub(super) &'a [u8]);
+pub(super) struct FieldReader<'a>(pub(super) &'a [u8]);
 
-impl Fields<'_> {
+impl FieldReader<'_> {
     pub(super) fn take<const N: usize>(&mut self) -> Result<[u8; N], FrameError> {
         let (field, rest) = self.0.split_first_chunk().ok_or(FrameError::Truncated)?;
         self.0 = rest;

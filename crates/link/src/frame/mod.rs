@@ -51,7 +51,7 @@ use mosec_types::{
 };
 
 pub use self::fields::FrameBuffer;
-use self::fields::{Fields, Payloads};
+use self::fields::{FieldReader, Payloads};
 use self::places::{DEMAND_BYTES, ROOM_BYTES};
 use crate::values::{AffinityKey, Batch, Demand, Disposition, Item, ItemResponse, Payload, Room, Window};
 
@@ -108,7 +108,7 @@ pub enum FrameError {
     #[error("invalid node name")]
     Name,
     #[error("unexpected frame of kind {0:?}")]
-    Unexpected(Kind),
+    Unexpected(FrameKind),
     #[error("peer is node {found}, expected {expected}")]
     WrongPeer { expected: String, found: String },
 }
@@ -116,7 +116,7 @@ pub enum FrameError {
 /// Kind of a frame, with its number in the header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Kind {
+pub enum FrameKind {
     Batch = 1,
     Responses = 2,
     Credit = 3,
@@ -131,7 +131,7 @@ pub enum Kind {
     Ping = 23,
 }
 
-impl Kind {
+impl FrameKind {
     const ALL: [Self; 12] = [
         Self::Batch,
         Self::Responses,
@@ -198,20 +198,20 @@ pub enum Frame {
 }
 
 impl Frame {
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> FrameKind {
         match self {
-            Self::Batch(_) => Kind::Batch,
-            Self::Cancel { .. } => Kind::Cancel,
-            Self::Responses { .. } => Kind::Responses,
-            Self::Credit { .. } => Kind::Credit,
-            Self::Hello { .. } => Kind::Hello,
-            Self::Window { .. } => Kind::Window,
-            Self::Idle { .. } => Kind::Idle,
-            Self::Demand { .. } => Kind::Demand,
-            Self::Room { .. } => Kind::Room,
-            Self::Ping => Kind::Ping,
-            Self::Drain => Kind::Drain,
-            Self::Heartbeat => Kind::Heartbeat,
+            Self::Batch(_) => FrameKind::Batch,
+            Self::Cancel { .. } => FrameKind::Cancel,
+            Self::Responses { .. } => FrameKind::Responses,
+            Self::Credit { .. } => FrameKind::Credit,
+            Self::Hello { .. } => FrameKind::Hello,
+            Self::Window { .. } => FrameKind::Window,
+            Self::Idle { .. } => FrameKind::Idle,
+            Self::Demand { .. } => FrameKind::Demand,
+            Self::Room { .. } => FrameKind::Room,
+            Self::Ping => FrameKind::Ping,
+            Self::Drain => FrameKind::Drain,
+            Self::Heartbeat => FrameKind::Heartbeat,
         }
     }
 
@@ -345,7 +345,7 @@ fn encode_responses(responses: &[ItemResponse], buffer: &mut FrameBuffer) {
 /// A valid header. The size of its body is within the limit, and enough for its kind and number of items.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
-    pub kind: Kind,
+    pub kind: FrameKind,
     pub body_bytes: usize,
     items: usize,
     batch: u64,
@@ -355,7 +355,7 @@ pub struct Header {
 
 impl Header {
     pub fn decode(bytes: &[u8; HEADER_BYTES], max_body_bytes: usize) -> Result<Self, FrameError> {
-        let mut fields = Fields(bytes);
+        let mut fields = FieldReader(bytes);
         let magic = fields.take()?;
         if magic != MAGIC {
             return Err(FrameError::Magic(magic));
@@ -365,7 +365,7 @@ impl Header {
             return Err(FrameError::Version(version));
         }
         let number = fields.u8()?;
-        let kind = Kind::ALL.into_iter().find(|kind| *kind as u8 == number);
+        let kind = FrameKind::ALL.into_iter().find(|kind| *kind as u8 == number);
         let kind = kind.ok_or(FrameError::Kind(number))?;
         let (items, batch) = (usize::from(fields.u16()?), fields.u64()?);
         let stage = StageKey {
@@ -389,14 +389,18 @@ impl Header {
             });
         }
         let (min, max) = match kind {
-            Kind::Batch => (items * ITEM_BYTES, usize::MAX),
-            Kind::Responses => (items * RESPONSE_BYTES, usize::MAX),
-            Kind::Cancel => (items * POSITION_BYTES, items * POSITION_BYTES),
-            Kind::Hello => (8 + 1, 8 + MAX_NAME_BYTES),
-            Kind::Window => (WINDOW_BYTES, WINDOW_BYTES),
-            Kind::Demand => (DEMAND_BYTES, DEMAND_BYTES),
-            Kind::Room => (ROOM_BYTES, ROOM_BYTES),
-            Kind::Credit | Kind::Idle | Kind::Ping | Kind::Drain | Kind::Heartbeat => (0, 0),
+            FrameKind::Batch => (items * ITEM_BYTES, usize::MAX),
+            FrameKind::Responses => (items * RESPONSE_BYTES, usize::MAX),
+            FrameKind::Cancel => (items * POSITION_BYTES, items * POSITION_BYTES),
+            FrameKind::Hello => (8 + 1, 8 + MAX_NAME_BYTES),
+            FrameKind::Window => (WINDOW_BYTES, WINDOW_BYTES),
+            FrameKind::Demand => (DEMAND_BYTES, DEMAND_BYTES),
+            FrameKind::Room => (ROOM_BYTES, ROOM_BYTES),
+            FrameKind::Credit
+            | FrameKind::Idle
+            | FrameKind::Ping
+            | FrameKind::Drain
+            | FrameKind::Heartbeat => (0, 0),
         };
         if body_bytes < min {
             return Err(FrameError::Truncated);
@@ -430,7 +434,7 @@ impl Header {
         let mut ranges = Vec::with_capacity(self.items);
         for row in table.chunks_exact(ITEM_BYTES) {
             // The sizes come after the ID and the remaining time.
-            let mut sizes = Fields(&row[16..]);
+            let mut sizes = FieldReader(&row[16..]);
             let (payload_bytes, headers_bytes) = (sizes.u32()? as usize, sizes.u32()? as usize);
             let start = end + headers_bytes;
             end = start + payload_bytes;
@@ -445,25 +449,25 @@ impl Header {
 
     /// Decodes the body, which has a size of [`Header::body_bytes`].
     pub fn decode_body(&self, body: &Bytes) -> Result<Frame, FrameError> {
-        let (batch, mut fields) = (self.batch, Fields(body));
+        let (batch, mut fields) = (self.batch, FieldReader(body));
         Ok(match self.kind {
-            Kind::Batch => self.decode_batch(body, Vec::new())?,
-            Kind::Responses => Frame::Responses {
+            FrameKind::Batch => self.decode_batch(body, Vec::new())?,
+            FrameKind::Responses => Frame::Responses {
                 batch,
                 responses: decode_responses(self.items, body)?,
             },
-            Kind::Cancel => Frame::Cancel {
+            FrameKind::Cancel => Frame::Cancel {
                 batch,
                 items: (0..self.items).map(|_| fields.u32()).collect::<Result<_, _>>()?,
             },
-            Kind::Credit => Frame::Credit { batch },
-            Kind::Hello => {
+            FrameKind::Credit => Frame::Credit { batch },
+            FrameKind::Hello => {
                 let incarnation = Incarnation(fields.u64()?);
                 let name = std::str::from_utf8(fields.0).map_err(|_| FrameError::Name)?;
                 let node = NodeId::new(name).map_err(|_| FrameError::Name)?;
                 Frame::Hello { node, incarnation }
             }
-            Kind::Window => Frame::Window {
+            FrameKind::Window => Frame::Window {
                 stage: self.stage,
                 window: Window {
                     replicas: fields.u32()?,
@@ -472,18 +476,18 @@ impl Header {
                     is_shared: extension::is_shared(self.extension),
                 },
             },
-            Kind::Idle => Frame::Idle { stage: self.stage },
-            Kind::Demand => Frame::Demand {
+            FrameKind::Idle => Frame::Idle { stage: self.stage },
+            FrameKind::Demand => Frame::Demand {
                 stage: self.stage,
                 demand: places::decode_demand(fields)?,
             },
-            Kind::Room => Frame::Room {
+            FrameKind::Room => Frame::Room {
                 stage: self.stage,
                 room: places::decode_room(fields)?,
             },
-            Kind::Ping => Frame::Ping,
-            Kind::Drain => Frame::Drain,
-            Kind::Heartbeat => Frame::Heartbeat,
+            FrameKind::Ping => Frame::Ping,
+            FrameKind::Drain => Frame::Drain,
+            FrameKind::Heartbeat => Frame::Heartbeat,
         })
     }
 
@@ -505,7 +509,7 @@ fn decode_items(count: usize, body: &Bytes, slices: Vec<Option<Slice>>) -> Resul
     let mut slices = slices.into_iter();
     let mut items = Vec::with_capacity(count);
     for row in table.chunks_exact(ITEM_BYTES) {
-        let mut fields = Fields(row);
+        let mut fields = FieldReader(row);
         let (id, remaining) = (RequestId(fields.u64()?), Duration::from_micros(fields.u64()?));
         let (payload_bytes, headers_bytes) = (fields.u32()?, fields.u32()?);
         items.push(Item {
@@ -533,11 +537,11 @@ fn decode_responses(count: usize, body: &Bytes) -> Result<Vec<ItemResponse>, Fra
         .map(|row| usize::from(u16::from_le_bytes([row[10], row[11]])))
         .sum();
     let spans_end = table.len() + span_count * SPAN_BYTES;
-    let mut spans = Fields(body.get(table.len()..spans_end).ok_or(FrameError::Truncated)?);
+    let mut spans = FieldReader(body.get(table.len()..spans_end).ok_or(FrameError::Truncated)?);
     let mut payloads = Payloads::new(body, spans_end);
     let mut responses = Vec::with_capacity(count);
     for row in rows() {
-        let mut fields = Fields(row);
+        let mut fields = FieldReader(row);
         let (item, payload_bytes, code) = (fields.u32()?, fields.u32()?, fields.u16()?);
         let (span_count, last) = (fields.u16()?, fields.flag()?);
         let disposition = match fields.take()? {
@@ -562,7 +566,7 @@ fn decode_responses(count: usize, body: &Bytes) -> Result<Vec<ItemResponse>, Fra
     Ok(responses)
 }
 
-fn decode_span(fields: &mut Fields<'_>) -> Result<Span, FrameError> {
+fn decode_span(fields: &mut FieldReader<'_>) -> Result<Span, FrameError> {
     let number = fields.u8()?;
     Ok(Span {
         kind: SpanKind::from_wire(number).ok_or(FrameError::SpanKind(number))?,

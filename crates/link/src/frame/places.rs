@@ -11,7 +11,7 @@ use std::time::Duration;
 use mosec_types::StageIndex;
 
 use super::FrameError;
-use super::fields::{Fields, FrameBuffer};
+use super::fields::{FieldReader, FrameBuffer};
 use crate::values::{Demand, Room};
 
 pub(super) const DEMAND_BYTES: usize = 41;
@@ -41,7 +41,7 @@ pub(super) fn encode_demand(demand: &Demand, buffer: &mut FrameBuffer) {
     ]);
 }
 
-pub(super) fn decode_demand(mut fields: Fields<'_>) -> Result<Demand, FrameError> {
+pub(super) fn decode_demand(mut fields: FieldReader<'_>) -> Result<Demand, FrameError> {
     Ok(Demand {
         number: fields.u64()?,
         last_batch: fields.u64()?,
@@ -62,7 +62,7 @@ pub(super) fn encode_room(room: &Room, buffer: &mut FrameBuffer) {
     buffer.put(&[room.requests.is_some().into(), room.needs_answer.into()]);
 }
 
-pub(super) fn decode_room(mut fields: Fields<'_>) -> Result<Room, FrameError> {
+pub(super) fn decode_room(mut fields: FieldReader<'_>) -> Result<Room, FrameError> {
     Ok(Room {
         last_batch: fields.u64()?,
         requests: match (fields.u32()?, fields.flag()?) {

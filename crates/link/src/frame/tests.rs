@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use proptest::sample::{Index, select};
 
 use super::*;
-use crate::values::{Offer, Part};
+use crate::values::{Offer, PartialBatch};
 
 const LIMIT: usize = 1024 * 1024;
 
@@ -63,8 +63,8 @@ prop_compose! {
 }
 
 fn frame() -> impl Strategy<Value = Frame> {
-    let part =
-        (0..=Part::MAX_WAIT, any::<bool>()).prop_map(|(wait, is_returnable)| Part { wait, is_returnable });
+    let part = (0..=PartialBatch::MAX_WAIT, any::<bool>())
+        .prop_map(|(wait, is_returnable)| PartialBatch { wait, is_returnable });
     let offer = prop::sample::select(vec![
         None,
         Some(Offer::Collecting),
@@ -220,7 +220,7 @@ proptest! {
         let mut bytes = encode(&frame);
         let body_bytes = bytes.len() - HEADER_BYTES;
         // The name in `Hello` extends to the end of the frame, so a shorter one is valid as well.
-        prop_assume!(body_bytes > 0 && frame.kind() != Kind::Hello);
+        prop_assume!(body_bytes > 0 && frame.kind() != FrameKind::Hello);
         bytes.truncate(HEADER_BYTES + end.index(body_bytes));
         set_body_bytes(&mut bytes);
         prop_assert_eq!(decode(&bytes), Err(FrameError::Truncated));
@@ -228,7 +228,7 @@ proptest! {
 
     #[test]
     fn extra_bytes_are_rejected(frame in frame(), extra in vec(any::<u8>(), 1..20)) {
-        prop_assume!(frame.kind() != Kind::Hello);
+        prop_assume!(frame.kind() != FrameKind::Hello);
         let mut bytes = encode(&frame);
         bytes.extend(&extra);
         set_body_bytes(&mut bytes);
@@ -250,7 +250,7 @@ proptest! {
 
     #[test]
     fn arbitrary_bytes_are_decoded_or_rejected(
-        kind in select(&Kind::ALL[..]),
+        kind in select(&FrameKind::ALL[..]),
         items in 0..8u16,
         body in vec(any::<u8>(), 0..400),
     ) {
@@ -263,7 +263,7 @@ proptest! {
     }
 }
 
-fn header(kind: Kind, items: u16, body_bytes: u32) -> [u8; HEADER_BYTES] {
+fn header(kind: FrameKind, items: u16, body_bytes: u32) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header[..4].copy_from_slice(&MAGIC);
     header[4] = VERSION;
@@ -349,36 +349,36 @@ fn a_response_has_the_documented_layout() {
 fn invalid_headers_are_rejected_before_the_body_arrives() {
     let error = |header: [u8; HEADER_BYTES]| Header::decode(&header, LIMIT).unwrap_err();
     let changed = |position: usize, value: u8| {
-        let mut changed = header(Kind::Batch, 1, 32);
+        let mut changed = header(FrameKind::Batch, 1, 32);
         changed[position] = value;
         changed
     };
-    assert!(Header::decode(&header(Kind::Batch, 1, 32), LIMIT).is_ok());
+    assert!(Header::decode(&header(FrameKind::Batch, 1, 32), LIMIT).is_ok());
     assert_eq!(error(changed(0, b'x')), FrameError::Magic(*b"xsec"));
     assert_eq!(error(changed(4, 2)), FrameError::Version(2));
     assert_eq!(error(changed(5, 0)), FrameError::Kind(0));
     assert_eq!(error(changed(26, 1)), FrameError::InvalidField);
-    assert_eq!(error(header(Kind::Batch, 0, 0)), FrameError::NoItems);
-    let too_many = header(Kind::Batch, u16::MAX, 1000);
+    assert_eq!(error(header(FrameKind::Batch, 0, 0)), FrameError::NoItems);
+    let too_many = header(FrameKind::Batch, u16::MAX, 1000);
     assert_eq!(error(too_many), FrameError::Truncated);
-    assert_eq!(error(header(Kind::Responses, 2, 31)), FrameError::Truncated);
-    assert_eq!(error(header(Kind::Credit, 0, 5)), FrameError::Trailing(5));
-    assert_eq!(error(header(Kind::Hello, 0, 8)), FrameError::Truncated);
-    assert_eq!(error(header(Kind::Hello, 0, 72)), FrameError::Trailing(1));
+    assert_eq!(error(header(FrameKind::Responses, 2, 31)), FrameError::Truncated);
+    assert_eq!(error(header(FrameKind::Credit, 0, 5)), FrameError::Trailing(5));
+    assert_eq!(error(header(FrameKind::Hello, 0, 8)), FrameError::Truncated);
+    assert_eq!(error(header(FrameKind::Hello, 0, 72)), FrameError::Trailing(1));
     let too_large = FrameError::TooLarge {
         bytes: u32::MAX as usize,
         limit: LIMIT,
     };
-    assert_eq!(error(header(Kind::Batch, 1, u32::MAX)), too_large);
+    assert_eq!(error(header(FrameKind::Batch, 1, u32::MAX)), too_large);
 }
 
 #[test]
 fn unused_fields_of_a_header_must_be_zero() {
     for (mut header, unused) in [
-        (header(Kind::Drain, 0, 0), 6),
-        (header(Kind::Window, 0, 8), 8),
-        (header(Kind::Cancel, 1, 4), 16),
-        (header(Kind::Credit, 0, 0), 24),
+        (header(FrameKind::Drain, 0, 0), 6),
+        (header(FrameKind::Window, 0, 8), 8),
+        (header(FrameKind::Cancel, 1, 4), 16),
+        (header(FrameKind::Credit, 0, 0), 24),
     ] {
         assert!(Header::decode(&header, LIMIT).is_ok());
         header[unused] = 1;
@@ -389,7 +389,7 @@ fn unused_fields_of_a_header_must_be_zero() {
 #[test]
 fn unknown_dispositions_are_rejected() {
     for [last, disposition, losses, reserved] in [[2, 0, 0, 0], [1, 0, 1, 0], [1, 4, 0, 0], [1, 1, 0, 1]] {
-        let mut bytes = header(Kind::Responses, 1, 16).to_vec();
+        let mut bytes = header(FrameKind::Responses, 1, 16).to_vec();
         bytes.extend([0; 12]);
         bytes.extend([last, disposition, losses, reserved]);
         assert_eq!(decode(&bytes), Err(FrameError::InvalidField));

@@ -15,7 +15,7 @@ use quinn_proto::HashedConnectionIdGenerator;
 use ring::{digest, hmac};
 
 use super::SetupError;
-use super::carrier_window::{CarrierWindow, PACKET_BYTES};
+use super::delay_window::{DelayWindow, PACKET_BYTES};
 use super::loopback::{LoopbackCongestion, MAX_LOOPBACK_PACKET_BYTES};
 use crate::frame::DEFAULT_MAX_BODY_BYTES;
 
@@ -58,7 +58,7 @@ pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Limits and timers of both ends.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct LinkSettings {
     /// Maximum size of a frame's body.
     pub max_body_bytes: usize,
     /// Time after which an agent that has sent nothing sends a heartbeat.
@@ -71,7 +71,7 @@ pub struct Settings {
     pub tcp_on_loopback: bool,
 }
 
-impl Default for Settings {
+impl Default for LinkSettings {
     fn default() -> Self {
         Self {
             max_body_bytes: DEFAULT_MAX_BODY_BYTES,
@@ -92,7 +92,7 @@ pub struct ListenerConfig {
     /// Roles that may connect.
     pub allowed: Vec<Role>,
     pub reset_secret: ResetSecret,
-    pub settings: Settings,
+    pub settings: LinkSettings,
 }
 
 impl ListenerConfig {
@@ -106,7 +106,7 @@ impl ListenerConfig {
             incarnation,
             allowed,
             reset_secret,
-            settings: Settings::default(),
+            settings: LinkSettings::default(),
         }
     }
 }
@@ -172,7 +172,7 @@ pub(super) fn is_loopback(peer: SocketAddr) -> bool {
 pub(super) struct PeerConfigs<T> {
     remote: T,
     loopback: T,
-    pub(super) carrier: T,
+    pub(super) quic_over_tcp: T,
 }
 
 impl<T> PeerConfigs<T> {
@@ -188,7 +188,7 @@ impl<T> PeerConfigs<T> {
         PeerConfigs {
             remote: convert(self.remote),
             loopback: convert(self.loopback),
-            carrier: convert(self.carrier),
+            quic_over_tcp: convert(self.quic_over_tcp),
         }
     }
 }
@@ -235,15 +235,15 @@ fn transports(receive_buffer_bytes: usize) -> Result<PeerConfigs<TransportConfig
         .congestion_controller_factory(Arc::new(LoopbackCongestion::new(receive_buffer_bytes)))
         // One call can send at most 65,507 bytes, so it cannot send several packets of the largest size.
         .enable_segmentation_offload(false);
-    let mut carrier = transport(PACKET_BYTES)?;
-    carrier
-        .congestion_controller_factory(Arc::new(CarrierWindow::INITIAL))
+    let mut quic_over_tcp = transport(PACKET_BYTES)?;
+    quic_over_tcp
+        .congestion_controller_factory(Arc::new(DelayWindow::INITIAL))
         .initial_mtu(PACKET_BYTES)
         .mtu_discovery_config(None);
     Ok(PeerConfigs {
         remote: transport(MAX_PACKET_BYTES)?,
         loopback,
-        carrier,
+        quic_over_tcp,
     })
 }
 

@@ -22,11 +22,11 @@ use tokio_util::sync::CancellationToken;
 use super::close_code::{CloseCode, close, link_error};
 use super::config::{ALPN_WITH_PARTS, ALPN_WITH_PLACES, MAX_INLINE_BYTES, WRITE_TIMEOUT};
 use super::delivery::DeliveryCheck;
-use super::detour::Detours;
 use super::large_frame::{Arenas, TimedFrame, read_only_frame};
 use super::peer_exit;
 use super::reader::{FrameReader, ReadError};
 use super::tcp::{LinkTcp, TcpConnection, TcpReceiver};
+use super::tcp_fallback::TcpFallbacks;
 use super::tunnel::{self, TunnelListener};
 use crate::frame::{Frame, FrameBuffer, FrameError, MAX_ITEMS};
 use crate::status::{LinkError, LinkStats};
@@ -68,7 +68,7 @@ impl Drop for CloseOnDrop {
 
 struct SendQueue {
     max_body_bytes: usize,
-    state: Mutex<QueueState>,
+    state: Mutex<SendQueueState>,
     changed: Notify,
     /// Cancelled when the last frame has been written, or when writing has failed.
     finished: CancellationToken,
@@ -94,7 +94,7 @@ impl SendQueue {
 }
 
 #[derive(Default)]
-struct QueueState {
+struct SendQueueState {
     frames: Vec<QueuedFrame>,
     /// Whether new frames are discarded. Frames in the queue are still sent.
     is_closed: bool,
@@ -176,12 +176,12 @@ impl FrameSender {
         })
     }
 
-    /// Returns whether the link uses only TCP, because UDP does not reach the agent. For a connection, only a detour changes this.
+    /// Returns whether the link uses only TCP, because UDP does not reach the agent. For a connection, only a TCP fallback changes this.
     pub fn is_tcp_only(&self) -> bool {
-        self.tcp.is_carrier
+        self.tcp.is_quic_over_tcp
             || self
                 .over_udp()
-                .is_some_and(|(detours, agent)| detours.leads_to(agent))
+                .is_some_and(|(fallbacks, agent)| fallbacks.leads_to(agent))
     }
 
     /// Returns the address of the peer, and the number of its acknowledgements. `None` for a connection in memory.
@@ -190,9 +190,9 @@ impl FrameSender {
         Some((quic.remote_address(), quic.stats().frame_rx.acks))
     }
 
-    /// Returns the detours of the socket and the address of the agent, if an upstream has opened this link over UDP.
-    pub(super) fn over_udp(&self) -> Option<(&Arc<Detours>, std::net::SocketAddr)> {
-        Some((self.tcp.detours.as_ref()?, self.quic.as_ref()?.remote_address()))
+    /// Returns the TCP fallbacks of the socket and the address of the agent, if an upstream has opened this link over UDP.
+    pub(super) fn over_udp(&self) -> Option<(&Arc<TcpFallbacks>, std::net::SocketAddr)> {
+        Some((self.tcp.fallbacks.as_ref()?, self.quic.as_ref()?.remote_address()))
     }
 
     /// Records whether frames have stopped arriving in either direction. A silent link may get a successor.
@@ -253,7 +253,7 @@ impl FrameSender {
     }
 
     /// Opens a tunnel that the agent reads and writes itself.
-    pub async fn open_own_tunnel(&self, batch: u64, item: u32) -> io::Result<tunnel::TunnelStream> {
+    pub async fn open_own_tunnel(&self, batch: u64, item: u32) -> io::Result<tunnel::LinkTunnel> {
         tunnel::open(self.quic.as_ref().ok_or(io::ErrorKind::Unsupported)?, batch, item).await
     }
 
@@ -669,7 +669,7 @@ pub fn in_memory(upstream: PeerIdentity, agent: PeerIdentity) -> (Connection, Co
         tokio::spawn(writer);
         connection
     };
-    let heartbeat = super::Settings::default().heartbeat;
+    let heartbeat = super::LinkSettings::default().heartbeat;
     (
         connect(agent, from_agent, to_agent, None),
         connect(upstream, from_upstream, to_upstream, Some(heartbeat)),

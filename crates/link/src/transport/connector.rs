@@ -14,17 +14,17 @@ use quinn::{ConnectionError, Endpoint, EndpointConfig};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
-use super::carrier::{self, Carrier};
 use super::close_code::{CloseCode, close_with_reason, link_error};
-use super::config::{ALPN, PeerConfigs, Settings, client_configs, is_loopback, set_max_packet_size};
+use super::config::{ALPN, LinkSettings, PeerConfigs, client_configs, is_loopback, set_max_packet_size};
 use super::connection::ConnectionParts;
-use super::detour::{self, Detours};
+use super::quic_over_tcp::{self, QuicOverTcp};
 use super::reader::{FrameReader, ReadError};
 use super::tcp::LinkTcp;
-use super::tls_stream::Stream;
+use super::tcp_fallback::{self, TcpFallbacks};
+use super::tls_stream::TlsConnection;
 use super::trust::LinkTrust;
 use super::{Connection, FrameSender, SetupError, packets, socket, tcp};
-use crate::frame::{Frame, FrameError, Kind, VERSION};
+use crate::frame::{Frame, FrameError, FrameKind, VERSION};
 use crate::status::LinkError;
 
 /// Time without an acknowledgement after which a link over UDP tries TCP. Its `DeliveryCheck` asks for two in each second.
@@ -35,25 +35,25 @@ const MAX_UDP_PAUSE: Duration = Duration::from_secs(30);
 /// Maximum number of remembered addresses. After that, they are all forgotten, which only delays their next link.
 const MAX_TCP_ADDRESSES: usize = 4096;
 
-/// Connects to agents. Links over UDP share one socket, until one of them takes a detour.
+/// Connects to agents. Links over UDP share one socket, until one of them takes a TCP fallback.
 #[derive(Clone)]
 pub struct QuicConnector {
     /// The endpoint for new links over UDP.
-    udp: Arc<Mutex<(Endpoint, Arc<Detours>)>>,
+    udp: Arc<Mutex<(Endpoint, Arc<TcpFallbacks>)>>,
     identity: LiveIdentity,
     configs: PeerConfigs<quinn::ClientConfig>,
     tcp_connector: TlsConnector,
-    carrier_connector: TlsConnector,
-    detour_connector: TlsConnector,
+    quic_over_tcp_connector: TlsConnector,
+    fallback_connector: TlsConnector,
     /// Addresses whose last link used only TCP. UDP has no head start there.
     tcp_addresses: Arc<Mutex<HashSet<SocketAddr>>>,
-    settings: Settings,
+    settings: LinkSettings,
     receive_buffer_bytes: usize,
 }
 
 impl QuicConnector {
     /// Creates a connector with the identity of a gateway or an agent. Requires a tokio runtime.
-    pub fn new(identity: impl Into<LiveIdentity>, settings: Settings) -> Result<Self, SetupError> {
+    pub fn new(identity: impl Into<LiveIdentity>, settings: LinkSettings) -> Result<Self, SetupError> {
         let socket = socket::open_any()?;
         let receive_buffer_bytes = socket::receive_buffer_bytes(&socket).map_err(socket_error)?;
         let identity = identity.into();
@@ -64,8 +64,8 @@ impl QuicConnector {
             udp: Arc::new(Mutex::new(create_endpoint(socket)?)),
             configs: client_configs(identity.clone(), receive_buffer_bytes)?,
             tcp_connector: tls(ALPN)?,
-            carrier_connector: tls(carrier::ALPN)?,
-            detour_connector: tls(detour::ALPN)?,
+            quic_over_tcp_connector: tls(quic_over_tcp::ALPN)?,
+            fallback_connector: tls(tcp_fallback::ALPN)?,
             tcp_addresses: Arc::default(),
             identity,
             settings,
@@ -99,7 +99,7 @@ impl QuicConnector {
     }
 
     /// Waits until the other transport is better for `link`, and returns a new link that uses it. This is UDP as soon as it
-    /// works, or TCP if UDP has stopped. In the second case, `link` continues through a detour.
+    /// works, or TCP if UDP has stopped. In the second case, `link` continues through a TCP fallback.
     ///
     /// `switches`: the number of earlier successors for this node.
     pub async fn successor(
@@ -109,7 +109,7 @@ impl QuicConnector {
         link: &FrameSender,
         switches: u32,
     ) -> Connection {
-        // The link may also get a detour from another one to the same agent.
+        // The link may also get a TCP fallback from another one to the same agent.
         while !link.is_tcp_only() {
             let Some(before @ (mut peer, _)) = link.acknowledgements() else {
                 return pending().await;
@@ -125,7 +125,7 @@ impl QuicConnector {
             // An agent that only pauses completes no handshake either, and afterwards it acknowledges packets again.
             let responds = timeout(
                 self.settings.connect_timeout,
-                tcp::connect_tls(peer, &self.detour_connector),
+                tcp::connect_tls(peer, &self.fallback_connector),
             );
             if is_stalled()
                 && let Ok(Ok(stream)) = responds.await
@@ -133,7 +133,7 @@ impl QuicConnector {
                 && let Ok(connection) = self.connect(address, Some(node)).await
                 && connection.sender.is_tcp_only()
             {
-                self.start_detour(link, stream);
+                self.start_fallback(link, stream);
                 return connection;
             }
         }
@@ -148,19 +148,19 @@ impl QuicConnector {
         }
     }
 
-    fn start_detour(&self, link: &FrameSender, stream: Stream) {
-        let Some((detours, agent)) = link.over_udp() else {
+    fn start_fallback(&self, link: &FrameSender, stream: TlsConnection) {
+        let Some((fallbacks, agent)) = link.over_udp() else {
             return;
         };
-        // On the same socket, new links to this agent would take the detour too, and UDP would seem to work.
+        // On the same socket, new links to this agent would take the TCP fallback too, and UDP would seem to work.
         let mut udp = self.udp.lock();
-        if Arc::ptr_eq(&udp.1, detours) {
+        if Arc::ptr_eq(&udp.1, fallbacks) {
             match socket::open_any().and_then(create_endpoint) {
                 Ok(endpoint) => *udp = endpoint,
-                Err(error) => tracing::debug!(%error, "new links share the socket of a detour"),
+                Err(error) => tracing::debug!(%error, "new links share the socket of a fallback"),
             }
         }
-        detours.clone().start(stream, agent, pending());
+        fallbacks.clone().start(stream, agent, pending());
     }
 
     /// `tcp_error`: the place for the cause if TCP fails. Without one, only UDP is tried.
@@ -180,9 +180,9 @@ impl QuicConnector {
             let connected = tokio::select! {
                 biased; // prefers UDP if this process was suspended
                 connected = timeout(time_limit, self.connect_to(address, expected, None)) => connected,
-                Some(carrier) = self.open_carrier(address, time_limit, tcp_error.as_deref_mut()) => {
+                Some(quic_over_tcp) = self.open_quic_over_tcp(address, time_limit, tcp_error.as_deref_mut()) => {
                     // The agent has responded. On a slow line, the rest of the time would never be enough.
-                    timeout(self.settings.connect_timeout, self.connect_to(address, expected, Some(carrier))).await
+                    timeout(self.settings.connect_timeout, self.connect_to(address, expected, Some(quic_over_tcp))).await
                 }
             };
             match connected.map_err(timed_out).and_then(|connected| connected) {
@@ -193,53 +193,53 @@ impl QuicConnector {
         Err(last_error)
     }
 
-    /// Returns a carrier when the head start of UDP has ended.
+    /// Returns a QUIC-over-TCP connection when the head start of UDP has ended.
     ///
     /// By default, it is opened after 0.5 s, and returned 0.75 s after its handshake. QUIC repeats its first packet in between,
     /// when the agent is known to run. An agent that was busy or has just started therefore gets a link over UDP.
-    async fn open_carrier(
+    async fn open_quic_over_tcp(
         &self,
         address: SocketAddr,
         time_limit: Duration,
         cause: Option<&mut Option<String>>,
-    ) -> Option<Carrier> {
+    ) -> Option<QuicOverTcp> {
         let cause = cause?;
         let has_head_start = !self.tcp_addresses.lock().contains(&address);
         if has_head_start {
             sleep(time_limit / 6).await;
         }
         loop {
-            let opened = tcp::connect_tls(address, &self.carrier_connector).await;
+            let opened = tcp::connect_tls(address, &self.quic_over_tcp_connector).await;
             *cause = opened.as_ref().err().map(describe_tcp_error);
             if has_head_start {
                 sleep(time_limit / 4).await;
             }
             if has_head_start || opened.is_ok() {
-                return Carrier::new(opened.ok()?, address, None).ok();
+                return QuicOverTcp::new(opened.ok()?, address, None).ok();
             }
             sleep(time_limit / 6).await;
         }
     }
 
-    /// Connects through `carrier`, or else over UDP.
+    /// Connects through `quic_over_tcp`, or else over UDP.
     async fn connect_to(
         &self,
         address: SocketAddr,
         expected: Option<&NodeId>,
-        mut carrier: Option<Carrier>,
+        mut quic_over_tcp: Option<QuicOverTcp>,
     ) -> Result<Connection, ConnectError> {
-        let (endpoint, config, tcp) = match &carrier {
-            Some(carrier) => (
-                carrier.endpoint.clone(),
-                &self.configs.carrier,
-                carrier.tcp.clone(),
+        let (endpoint, config, tcp) = match &quic_over_tcp {
+            Some(quic_over_tcp) => (
+                quic_over_tcp.endpoint.clone(),
+                &self.configs.quic_over_tcp,
+                quic_over_tcp.tcp.clone(),
             ),
             None => {
-                let (endpoint, detours) = self.udp.lock().clone();
+                let (endpoint, fallbacks) = self.udp.lock().clone();
                 (
                     endpoint,
                     self.configs.for_peer(address),
-                    Arc::new(LinkTcp::with_detours(detours)),
+                    Arc::new(LinkTcp::with_fallbacks(fallbacks)),
                 )
             }
         };
@@ -259,14 +259,14 @@ impl QuicConnector {
             }
             parts.map(|parts| (quic, trust, parts))
         };
-        let (quic, trust, parts) = match &mut carrier {
-            Some(carrier) => carrier.during(handshake).await??,
+        let (quic, trust, parts) = match &mut quic_over_tcp {
+            Some(quic_over_tcp) => quic_over_tcp.during(handshake).await??,
             None => handshake.await?,
         };
-        self.remember(address, parts.tcp.is_carrier);
-        if let Some(carrier) = carrier {
+        self.remember(address, parts.tcp.is_quic_over_tcp);
+        if let Some(quic_over_tcp) = quic_over_tcp {
             // The task needs no owner, because it ends with the link.
-            tokio::spawn(carrier.run(quic, pending()));
+            tokio::spawn(quic_over_tcp.run(quic, pending()));
         } else if self.settings.tcp_on_loopback || !is_loopback(address) {
             let (connector, agent) = (self.tcp_connector.clone(), parts.peer.clone());
             tokio::spawn(tcp::connect(address, connector, quic, agent, parts.tcp.clone()));
@@ -320,7 +320,7 @@ impl QuicConnector {
         Ok(ConnectionParts {
             peer,
             reader,
-            writer: writer.ok_or(FrameError::Unexpected(Kind::Hello))?,
+            writer: writer.ok_or(FrameError::Unexpected(FrameKind::Hello))?,
             quic: Some(quic.clone()),
             tcp,
             heartbeat: None,
@@ -343,7 +343,7 @@ impl QuicConnector {
     }
 }
 
-fn create_endpoint(socket: UdpSocket) -> Result<(Endpoint, Arc<Detours>), SetupError> {
+fn create_endpoint(socket: UdpSocket) -> Result<(Endpoint, Arc<TcpFallbacks>), SetupError> {
     let mut config = EndpointConfig::default();
     set_max_packet_size(&mut config)?;
     packets::endpoint(config, None, socket).map_err(socket_error)

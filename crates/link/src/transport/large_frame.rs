@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::config::MAX_INLINE_BYTES;
 use super::reader::{ReadError, max_growth};
-use crate::frame::{Frame, FrameError, HEADER_BYTES, Header, Kind};
+use crate::frame::{Frame, FrameError, FrameKind, HEADER_BYTES, Header};
 
 /// The shared memory in which the large payloads of batches are received.
 #[derive(Clone)]
@@ -45,7 +45,7 @@ impl From<Arena> for Arenas {
 pub(super) type TimedFrame = (Frame, Duration);
 
 /// A stream from which large frames are read.
-pub(super) trait Source: Send {
+pub(super) trait FrameSource: Send {
     /// Passes the next data to `copy`, at most `max_bytes`. Returns its size, which is 0 at the end of the stream.
     fn read(
         &mut self,
@@ -54,7 +54,7 @@ pub(super) trait Source: Send {
     ) -> impl Future<Output = io::Result<usize>> + Send;
 }
 
-impl Source for RecvStream {
+impl FrameSource for RecvStream {
     async fn read(&mut self, max_bytes: usize, mut copy: impl FnMut(&[u8]) + Send) -> io::Result<usize> {
         let chunk = self.read_chunk(max_bytes, true).await?;
         Ok(chunk.map_or(0, |chunk| {
@@ -71,7 +71,7 @@ pub(super) async fn read_only_frame(
     arena: Option<Arenas>,
 ) -> Result<TimedFrame, ReadError> {
     let frame = read_frame(&mut stream, max_body_bytes, arena).await?;
-    match Source::read(&mut stream, usize::MAX, |_| ()).await? {
+    match FrameSource::read(&mut stream, usize::MAX, |_| ()).await? {
         0 => Ok(frame),
         bytes => Err(FrameError::Trailing(bytes).into()),
     }
@@ -79,7 +79,7 @@ pub(super) async fn read_only_frame(
 
 /// Reads a frame. `arena`: memory for payloads of more than [`MAX_INLINE_BYTES`] in batches.
 pub(super) async fn read_frame(
-    stream: &mut impl Source,
+    stream: &mut impl FrameSource,
     max_body_bytes: usize,
     arena: Option<Arenas>,
 ) -> Result<TimedFrame, ReadError> {
@@ -87,7 +87,7 @@ pub(super) async fn read_frame(
     read_until(stream, &mut header, HEADER_BYTES).await?;
     let header = header.first_chunk().ok_or(FrameError::Truncated)?;
     let header = Header::decode(header, max_body_bytes)?;
-    let arena = arena.filter(|_| header.kind == Kind::Batch);
+    let arena = arena.filter(|_| header.kind == FrameKind::Batch);
     let began = Instant::now();
     let frame = match arena.and_then(|arenas| arenas.select(header.stage)) {
         Some(arena) => read_batch(stream, &header, &arena).await?,
@@ -104,7 +104,11 @@ pub(super) async fn read_frame(
 ///
 /// The memory for a payload is allocated when the data before it has arrived, and freed if the stream fails. Payloads for
 /// which the arena has no memory stay in the body.
-async fn read_batch(stream: &mut impl Source, header: &Header, arena: &Arena) -> Result<Frame, ReadError> {
+async fn read_batch(
+    stream: &mut impl FrameSource,
+    header: &Header,
+    arena: &Arena,
+) -> Result<Frame, ReadError> {
     let mut body = Vec::new();
     read_until(stream, &mut body, header.table_bytes()).await?;
     let payloads = header.payload_ranges(&body)?;
@@ -127,7 +131,7 @@ async fn read_batch(stream: &mut impl Source, header: &Header, arena: &Arena) ->
 
 /// Reads a payload into a block of the arena that is large enough.
 async fn read_payload(
-    stream: &mut impl Source,
+    stream: &mut impl FrameSource,
     mut extent: Extent,
     payload_bytes: usize,
 ) -> Result<Slice, ReadError> {
@@ -144,7 +148,11 @@ async fn read_payload(
 }
 
 /// Reads until `buffer` has `end` bytes.
-async fn read_until(stream: &mut impl Source, buffer: &mut Vec<u8>, end: usize) -> Result<(), ReadError> {
+async fn read_until(
+    stream: &mut impl FrameSource,
+    buffer: &mut Vec<u8>,
+    end: usize,
+) -> Result<(), ReadError> {
     while buffer.len() < end {
         let missing = end - buffer.len();
         let copy = |data: &[u8]| {
@@ -160,7 +168,7 @@ async fn read_until(stream: &mut impl Source, buffer: &mut Vec<u8>, end: usize) 
 
 /// Passes the next data to `copy`, and returns its size.
 async fn read_some(
-    stream: &mut impl Source,
+    stream: &mut impl FrameSource,
     max_bytes: usize,
     copy: impl FnMut(&[u8]) + Send,
 ) -> Result<usize, ReadError> {

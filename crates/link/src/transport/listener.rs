@@ -17,15 +17,15 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, warn};
 
-use super::carrier::{self, Carrier};
 use super::close_code::{CloseCode, close};
 use super::config::{ALPN, HANDSHAKE_TIMEOUT, ListenerConfig, PeerConfigs, server_configs};
 use super::connection::ConnectionParts;
-use super::detour::{self, Detours};
+use super::quic_over_tcp::{self, QuicOverTcp};
 use super::reader::FrameReader;
 use super::socket::receive_buffer_bytes;
 use super::tcp::{LinkTcp, LinksWithoutTcp, accept_tls};
-use super::tls_stream::Stream;
+use super::tcp_fallback::{self, TcpFallbacks};
+use super::tls_stream::TlsConnection;
 use super::trust::{LinkTrust, until_distrusted};
 use super::{Connection, LinkSocket, SetupError, packets, peer_exit};
 use crate::frame::{Frame, FrameError};
@@ -54,11 +54,11 @@ struct Acceptor {
     config: ListenerConfig,
     tls: TlsAcceptor,
     links_without_tcp: LinksWithoutTcp,
-    detours: Arc<Detours>,
+    fallbacks: Arc<TcpFallbacks>,
     /// The writers of all links.
     writers: TaskTracker,
-    carriers: TaskTracker,
-    close_carriers: CancellationToken,
+    quic_over_tcp: TaskTracker,
+    close_quic_over_tcp: CancellationToken,
 }
 
 impl QuicListener {
@@ -76,12 +76,12 @@ impl QuicListener {
         let configs = server_configs(&config, receive_buffer_bytes)?;
         let endpoint_config = config.reset_secret.endpoint_config()?;
         let server_config = configs.for_peer(address).as_ref().clone();
-        let (endpoint, detours) =
+        let (endpoint, fallbacks) =
             packets::endpoint(endpoint_config, Some(server_config), socket).map_err(socket_error)?;
         let tcp = tcp.listen();
         let mut tls = mosec_tls::server_config(&config.identity, &config.allowed, ALPN)?;
         tls.alpn_protocols
-            .extend([carrier::ALPN, detour::ALPN].map(<[u8]>::to_vec));
+            .extend([quic_over_tcp::ALPN, tcp_fallback::ALPN].map(<[u8]>::to_vec));
         Ok(Self {
             endpoint,
             tcp: tcp.map_err(|source| SetupError::TcpSocket { address, source })?,
@@ -91,10 +91,10 @@ impl QuicListener {
                 config,
                 tls: TlsAcceptor::from(Arc::new(tls)),
                 links_without_tcp: LinksWithoutTcp::default(),
-                detours,
+                fallbacks,
                 writers: TaskTracker::new(),
-                carriers: TaskTracker::new(),
-                close_carriers: CancellationToken::new(),
+                quic_over_tcp: TaskTracker::new(),
+                close_quic_over_tcp: CancellationToken::new(),
             }),
         })
     }
@@ -147,13 +147,13 @@ impl QuicListener {
     pub async fn shutdown(&self) {
         let acceptor = &self.acceptor;
         acceptor.writers.close();
-        acceptor.carriers.close();
+        acceptor.quic_over_tcp.close();
         self.endpoint.set_server_config(None);
         let grace = acceptor.config.settings.close_grace * 2;
         let _ = timeout(grace, acceptor.writers.wait()).await;
         self.endpoint.close(CloseCode::Draining.to_wire(), b"");
-        acceptor.close_carriers.cancel();
-        let ended = async { tokio::join!(self.endpoint.wait_idle(), acceptor.carriers.wait()) };
+        acceptor.close_quic_over_tcp.cancel();
+        let ended = async { tokio::join!(self.endpoint.wait_idle(), acceptor.quic_over_tcp.wait()) };
         let _ = timeout(grace, ended).await;
     }
 }
@@ -204,7 +204,7 @@ impl Acceptor {
         Ok(Some(self.start_link(quic, own, Arc::default()).await?))
     }
 
-    /// Returns `None` if the connection belongs to an existing link, as its detour or for its large frames.
+    /// Returns `None` if the connection belongs to an existing link, as its TCP fallback or for its large frames.
     async fn over_tcp(
         self: Arc<Self>,
         stream: TcpStream,
@@ -212,23 +212,24 @@ impl Acceptor {
     ) -> io::Result<Option<Connection>> {
         let stream = accept_tls(stream, &self.tls).await?;
         match stream.get_ref().1.alpn_protocol() {
-            Some(carrier::ALPN) => {}
-            Some(detour::ALPN) => return self.start_detour(stream, address).map(|()| None),
+            Some(quic_over_tcp::ALPN) => {}
+            Some(tcp_fallback::ALPN) => return self.start_fallback(stream, address).map(|()| None),
             _ => return self.links_without_tcp.accept(stream).await.map(|()| None),
         }
         let own = self.config.identity.current().certificate().clone();
-        let mut carrier = Carrier::new(stream, address, Some(self.configs.carrier.as_ref().clone()))?;
-        let quic = carrier.accept().await?;
-        if self.carriers.is_closed() {
+        let mut quic_over_tcp =
+            QuicOverTcp::new(stream, address, Some(self.configs.quic_over_tcp.as_ref().clone()))?;
+        let quic = quic_over_tcp.accept().await?;
+        if self.quic_over_tcp.is_closed() {
             return Err(io::Error::other("the agent stops"));
         }
-        let tcp = carrier.tcp.clone();
-        self.carriers
-            .spawn(carrier.run(quic.clone(), self.close_carriers.clone().cancelled_owned()));
+        let tcp = quic_over_tcp.tcp.clone();
+        self.quic_over_tcp
+            .spawn(quic_over_tcp.run(quic.clone(), self.close_quic_over_tcp.clone().cancelled_owned()));
         Ok(Some(self.start_link(quic, own, tcp).await?))
     }
 
-    fn start_detour(&self, stream: Stream, address: SocketAddr) -> io::Result<()> {
+    fn start_fallback(&self, stream: TlsConnection, address: SocketAddr) -> io::Result<()> {
         let identity = self.config.identity.clone();
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let peer = identity.inspect(chain).map_err(io::Error::other)?;
@@ -236,9 +237,9 @@ impl Acceptor {
         let distrusted = async move {
             until_distrusted(&identity, &peer, &own, CancellationToken::new()).await;
         };
-        self.detours
+        self.fallbacks
             .clone()
-            .start(stream, detour::address_of(address), distrusted);
+            .start(stream, tcp_fallback::address_of(address), distrusted);
         Ok(())
     }
 

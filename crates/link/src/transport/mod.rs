@@ -10,23 +10,23 @@
 //!
 //! Each end has one task that writes frames. The owner of the [`Connection`] reads them.
 
-mod carrier;
-mod carrier_window;
 mod close_code;
 mod config;
 mod connection;
 mod connector;
+mod delay_window;
 mod delivery;
-mod detour;
 mod large_frame;
 mod listener;
 mod loopback;
 mod packet_stream;
 mod packets;
 mod peer_exit;
+mod quic_over_tcp;
 mod reader;
 mod socket;
 mod tcp;
+mod tcp_fallback;
 mod tls_stream;
 mod trust;
 mod tunnel;
@@ -34,7 +34,7 @@ mod tunnel;
 use std::io;
 
 pub use close_code::CloseCode;
-pub use config::{ALPN, ListenerConfig, MAX_INLINE_BYTES, ResetSecret, Settings};
+pub use config::{ALPN, LinkSettings, ListenerConfig, MAX_INLINE_BYTES, ResetSecret};
 pub use connection::{Connection, FrameReceiver, FrameSender, OnWritten, in_memory};
 pub use connector::QuicConnector;
 pub use delivery::DeliveryCheck;
@@ -42,7 +42,7 @@ pub use large_frame::Arenas;
 pub use listener::QuicListener;
 use mosec_tls::TlsError;
 pub use socket::LinkSocket;
-pub use tunnel::{IncomingTunnel, TunnelListener, TunnelStream};
+pub use tunnel::{IncomingTunnel, LinkTunnel, TunnelListener};
 
 /// Error while a listener or a connector is created.
 #[derive(Debug, thiserror::Error)]

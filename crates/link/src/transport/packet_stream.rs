@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf, spli
 use tokio::sync::{Notify, mpsc};
 use tokio::time::sleep;
 
-use super::tls_stream::{REASON_TIMEOUT, Stream, describe_failure};
+use super::tls_stream::{REASON_TIMEOUT, TlsConnection, describe_failure};
 
 /// Maximum number of packets that wait for quinn. Further ones stay in the kernel.
 const MAX_RECEIVED_PACKETS: usize = 64;
@@ -73,7 +73,7 @@ impl Outbox {
 ///
 /// `peer`: the sender's address for quinn. `max_packet_bytes`: the largest packet that quinn's endpoint accepts.
 pub(super) async fn transfer(
-    stream: Stream,
+    stream: TlsConnection,
     peer: SocketAddr,
     max_packet_bytes: u16,
     to_quinn: &ToQuinn,
@@ -95,7 +95,7 @@ pub(super) async fn transfer(
 }
 
 async fn read_packets(
-    mut reader: ReadHalf<Stream>,
+    mut reader: ReadHalf<TlsConnection>,
     peer: SocketAddr,
     max_packet_bytes: u16,
     to_quinn: &ToQuinn,
@@ -113,7 +113,7 @@ async fn read_packets(
     }
 }
 
-async fn write_packets(mut writer: WriteHalf<Stream>, outbox: &Outbox) -> io::Result<Infallible> {
+async fn write_packets(mut writer: WriteHalf<TlsConnection>, outbox: &Outbox) -> io::Result<Infallible> {
     loop {
         outbox.has_unsent.notified().await;
         let packets = std::mem::take(&mut *outbox.unsent.lock());

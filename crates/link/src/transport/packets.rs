@@ -14,23 +14,23 @@ use mosec_shm_ring::Readable;
 use quinn::udp::{BATCH_SIZE, RecvMeta, Transmit, UdpSocketState};
 use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, ServerConfig, TokioRuntime, UdpPoller};
 
-use super::detour::Detours;
 use super::loopback::MAX_LOOPBACK_PACKET_BYTES;
 use super::packet_stream::Inbox;
+use super::tcp_fallback::TcpFallbacks;
 
 /// Time until the next attempt to send if a full socket cannot be watched, for example for lack of file descriptors.
 const RETRY_DELAY: Duration = Duration::from_millis(1);
 
-/// Creates an endpoint on `socket`, and returns it with its detours. Requires a tokio runtime.
+/// Creates an endpoint on `socket`, and returns it with its TCP fallbacks. Requires a tokio runtime.
 pub(super) fn endpoint(
     config: EndpointConfig,
     server: Option<ServerConfig>,
     socket: UdpSocket,
-) -> io::Result<(Endpoint, Arc<Detours>)> {
+) -> io::Result<(Endpoint, Arc<TcpFallbacks>)> {
     let socket = Arc::new(PacketSocket::new(socket)?);
-    let detours = socket.detours.clone();
+    let fallbacks = socket.fallbacks.clone();
     let endpoint = Endpoint::new_with_abstract_socket(config, server, socket, Arc::new(TokioRuntime))?;
-    Ok((endpoint, detours))
+    Ok((endpoint, fallbacks))
 }
 
 /// A socket that is watched for free space only while it is full. Otherwise, Linux would report an event after each packet
@@ -42,8 +42,8 @@ struct PacketSocket {
     readable: Readable,
     /// Whether a packet did not fit into the send buffer, and no [`SpacePoller`] has noticed this yet.
     is_full: AtomicBool,
-    detours: Arc<Detours>,
-    /// Packets that have arrived through the detours.
+    fallbacks: Arc<TcpFallbacks>,
+    /// Packets that have arrived through the TCP fallbacks.
     inbox: Inbox,
 }
 
@@ -55,7 +55,7 @@ impl PacketSocket {
             readable: Readable::new(socket.as_fd())?,
             socket,
             is_full: AtomicBool::new(false),
-            detours: Arc::new(Detours::new(to_quinn)),
+            fallbacks: Arc::new(TcpFallbacks::new(to_quinn)),
             inbox,
         })
     }
@@ -78,7 +78,7 @@ impl AsyncUdpSocket for PacketSocket {
     }
 
     fn try_send(&self, transmit: &Transmit) -> io::Result<()> {
-        if self.detours.divert(transmit) {
+        if self.fallbacks.divert(transmit) {
             return Ok(());
         }
         // The only error is `WouldBlock`. Other failures count as lost packets.

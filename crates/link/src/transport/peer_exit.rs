@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::detour::is_detour;
 use super::tcp::LinkTcp;
+use super::tcp_fallback::is_fallback;
 
 /// Interval of the checks for silence, and the time for the response to a probe.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -20,10 +20,10 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Such a report alone is not enough, because it is not authenticated, and may come from a firewall.
 pub(super) async fn wait(quic: &quinn::Connection, tcp: &LinkTcp, min_silence: Duration) {
     let (mut received, mut silence) = (0, Duration::ZERO);
-    while tcp.get().is_none() && !tcp.is_carrier {
+    while tcp.get().is_none() && !tcp.is_quic_over_tcp {
         silence += CHECK_INTERVAL;
         let peer = quic.remote_address();
-        let probe = (silence >= min_silence && !is_detour(peer)).then(|| send_probe(peer));
+        let probe = (silence >= min_silence && !is_fallback(peer)).then(|| send_probe(peer));
         sleep(CHECK_INTERVAL).await;
         let previous = std::mem::replace(&mut received, quic.stats().udp_rx.datagrams);
         if received > previous {

@@ -33,10 +33,10 @@ use tracing::debug;
 
 use super::close_code::link_error;
 use super::config::{HANDSHAKE_TIMEOUT, WRITE_TIMEOUT};
-use super::detour::Detours;
-use super::large_frame::{Arenas, Source, TimedFrame, read_frame};
+use super::large_frame::{Arenas, FrameSource, TimedFrame, read_frame};
 use super::reader::ReadError;
-use super::tls_stream::{REASON_TIMEOUT, Stream, describe_failure};
+use super::tcp_fallback::TcpFallbacks;
+use super::tls_stream::{REASON_TIMEOUT, TlsConnection, describe_failure};
 use crate::frame::{Frame, FrameBuffer};
 use crate::status::LinkError;
 
@@ -68,31 +68,31 @@ type Secret = [u8; 32];
 pub(super) struct LinkTcp {
     /// Contains `None` if this end has closed the link before there was a connection.
     connection: SetOnce<Option<Arc<TcpConnection>>>,
-    /// Whether the link uses a carrier instead of UDP (ADR 94). It then has no connection for large frames.
-    pub(super) is_carrier: bool,
-    pub(super) carrier_failure: OnceLock<String>,
-    /// The detours of the link's UDP socket. Only upstreams need them.
-    pub(super) detours: Option<Arc<Detours>>,
+    /// Whether the link uses a QUIC-over-TCP connection instead of UDP (ADR 94). It then has no connection for large frames.
+    pub(super) is_quic_over_tcp: bool,
+    pub(super) quic_over_tcp_failure: OnceLock<String>,
+    /// The TCP fallbacks of the link's UDP socket. Only upstreams need them.
+    pub(super) fallbacks: Option<Arc<TcpFallbacks>>,
 }
 
 impl LinkTcp {
-    pub(super) fn for_carrier() -> Self {
+    pub(super) fn for_quic_over_tcp() -> Self {
         Self {
-            is_carrier: true,
+            is_quic_over_tcp: true,
             ..Self::default()
         }
     }
 
-    pub(super) fn with_detours(detours: Arc<Detours>) -> Self {
+    pub(super) fn with_fallbacks(fallbacks: Arc<TcpFallbacks>) -> Self {
         Self {
-            detours: Some(detours),
+            fallbacks: Some(fallbacks),
             ..Self::default()
         }
     }
 
     /// Converts the reason for the end of the QUIC connection into an error of the link.
     pub(super) fn link_error(&self, reason: &quinn::ConnectionError) -> LinkError {
-        match (link_error(reason), self.carrier_failure.get()) {
+        match (link_error(reason), self.quic_over_tcp_failure.get()) {
             (LinkError::Closed, Some(failure)) => LinkError::Lost(failure.clone()),
             (error, _) => error,
         }
@@ -109,14 +109,14 @@ impl LinkTcp {
         let _ = self.connection.set(None); // fails if there is a connection
         if let Some(Some(connection)) = self.connection.get() {
             // If this fails, the peer notices that the end is missing.
-            let _ = connection.write(Stream::poll_shutdown).await;
+            let _ = connection.write(TlsConnection::poll_shutdown).await;
         }
     }
 
     /// Uses `stream` for this link, and sends `greeting` before all frames.
     async fn open(
         &self,
-        stream: Stream,
+        stream: TlsConnection,
         greeting: &[u8],
         is_accepted: bool,
     ) -> io::Result<Arc<TcpConnection>> {
@@ -140,7 +140,7 @@ impl LinkTcp {
 
 /// An open TCP connection.
 pub(super) struct TcpConnection {
-    stream: Mutex<Stream>,
+    stream: Mutex<TlsConnection>,
     /// Whether the agent has accepted the connection. Not set while the upstream waits for the response.
     is_accepted: SetOnce<bool>,
     /// Locked while a frame is written. Tasks get the lock in the order in which they have asked for it.
@@ -191,13 +191,13 @@ impl TcpConnection {
             self.sent_bytes.fetch_add(written as u64, Relaxed);
             IoSlice::advance_slices(&mut data, written);
         }
-        self.write(Stream::poll_flush).await
+        self.write(TlsConnection::poll_flush).await
     }
 
     /// Calls `poll` until it is ready. Returns an error if the peer reads nothing for too long.
     async fn write<T>(
         &self,
-        mut poll: impl FnMut(Pin<&mut Stream>, &mut Context<'_>) -> Poll<io::Result<T>>,
+        mut poll: impl FnMut(Pin<&mut TlsConnection>, &mut Context<'_>) -> Poll<io::Result<T>>,
     ) -> io::Result<T> {
         let written = poll_fn(|cx| poll(Pin::new(&mut *self.stream.lock()), cx));
         let written = timeout(WRITE_TIMEOUT, written).await;
@@ -240,7 +240,7 @@ fn prefers_tcp(body_bytes: usize, min_round_trip: Duration, huge_frames_ahead: u
     body_bytes > MAX_MEDIUM_BYTES || (min_round_trip <= MAX_MEDIUM_ROUND_TRIP && huge_frames_ahead == 0)
 }
 
-impl Source for Arc<TcpConnection> {
+impl FrameSource for Arc<TcpConnection> {
     async fn read(&mut self, max_bytes: usize, mut copy: impl FnMut(&[u8]) + Send) -> io::Result<usize> {
         let poll = |cx: &mut Context<'_>| {
             let mut stream = self.stream.lock();
@@ -355,7 +355,7 @@ async fn open_stream(
     address: SocketAddr,
     connector: &TlsConnector,
     agent: &PeerIdentity,
-) -> io::Result<Stream> {
+) -> io::Result<TlsConnection> {
     let mut stream = connect_tls(address, connector).await?;
     if peer_of(&stream).as_ref() != Some(agent) {
         return Err(io::Error::other("another node has responded"));
@@ -365,7 +365,7 @@ async fn open_stream(
 }
 
 /// Sends the secret of the link, and waits until the agent accepts the connection.
-async fn request_frames(stream: Stream, quic: &quinn::Connection, tcp: &LinkTcp) -> io::Result<()> {
+async fn request_frames(stream: TlsConnection, quic: &quinn::Connection, tcp: &LinkTcp) -> io::Result<()> {
     let mut connection = tcp.open(stream, &secret_of(quic), false).await?;
     let mut is_accepted = false;
     let received = connection.read(1, |data| is_accepted = data == [ACCEPTED]).await;
@@ -391,7 +391,7 @@ impl LinksWithoutTcp {
     }
 
     /// Accepts the TCP connection of one of these links.
-    pub(super) async fn accept(&self, mut stream: Stream) -> io::Result<()> {
+    pub(super) async fn accept(&self, mut stream: TlsConnection) -> io::Result<()> {
         probe(&mut stream).await?;
         let mut secret = Secret::default();
         stream.read_exact(&mut secret).await?;
@@ -410,7 +410,7 @@ impl LinksWithoutTcp {
     }
 }
 
-pub(super) async fn connect_tls(address: SocketAddr, connector: &TlsConnector) -> io::Result<Stream> {
+pub(super) async fn connect_tls(address: SocketAddr, connector: &TlsConnector) -> io::Result<TlsConnection> {
     let stream = TcpStream::connect(address).await?;
     set_options(&stream)?;
     let mut stream = connector.connect(Role::Agent.server_name(), stream).await?;
@@ -418,7 +418,7 @@ pub(super) async fn connect_tls(address: SocketAddr, connector: &TlsConnector) -
     Ok(stream.into())
 }
 
-pub(super) async fn accept_tls(stream: TcpStream, acceptor: &TlsAcceptor) -> io::Result<Stream> {
+pub(super) async fn accept_tls(stream: TcpStream, acceptor: &TlsAcceptor) -> io::Result<TlsConnection> {
     set_options(&stream)?;
     let mut stream = acceptor.accept(stream).await?;
     stream.get_mut().1.set_buffer_limit(Some(WRITE_BYTES));
@@ -426,7 +426,7 @@ pub(super) async fn accept_tls(stream: TcpStream, acceptor: &TlsAcceptor) -> io:
 }
 
 /// Checks that full packets arrive in both directions.
-async fn probe(stream: &mut Stream) -> io::Result<()> {
+async fn probe(stream: &mut TlsConnection) -> io::Result<()> {
     let mut data = vec![0; PROBE_BYTES];
     stream.write_all(&data).await?;
     stream.flush().await?;
@@ -442,7 +442,7 @@ fn secret_of(quic: &quinn::Connection) -> Secret {
 }
 
 /// Returns the role and the name in the peer's certificate.
-fn peer_of(stream: &Stream) -> Option<PeerIdentity> {
+fn peer_of(stream: &TlsConnection) -> Option<PeerIdentity> {
     let certificates = stream.get_ref().1.peer_certificates()?;
     PeerIdentity::from_certificate(certificates.first()?).ok()
 }

@@ -9,7 +9,7 @@ use tokio_rustls::TlsStream;
 /// Time for QUIC to report why the peer has ended the link.
 pub(super) const REASON_TIMEOUT: Duration = Duration::from_millis(50);
 
-pub(super) type Stream = TlsStream<TcpStream>;
+pub(super) type TlsConnection = TlsStream<TcpStream>;
 
 pub(super) fn describe_failure(error: &io::Error) -> String {
     match error.kind() {

@@ -20,7 +20,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const BUFFER_BYTES: usize = 64 * 1024;
 
 /// One end of a tunnel. Dropping it closes the tunnel.
-pub type TunnelStream = Join<quinn::RecvStream, quinn::SendStream>;
+pub type LinkTunnel = Join<quinn::RecvStream, quinn::SendStream>;
 
 /// A tunnel that an agent has opened.
 pub struct IncomingTunnel {
@@ -28,7 +28,7 @@ pub struct IncomingTunnel {
     pub batch: u64,
     /// Position of the request in the batch.
     pub item: u32,
-    pub stream: TunnelStream,
+    pub stream: LinkTunnel,
 }
 
 /// Accepts the tunnels of a link.
@@ -97,7 +97,7 @@ pub(super) async fn run(
     Ok(())
 }
 
-pub(super) async fn open(quic: &quinn::Connection, batch: u64, item: u32) -> io::Result<TunnelStream> {
+pub(super) async fn open(quic: &quinn::Connection, batch: u64, item: u32) -> io::Result<LinkTunnel> {
     let (mut writer, reader) = quic.open_bi().await?;
     let mut header = Vec::with_capacity(HEADER_BYTES);
     header.extend(batch.to_le_bytes());

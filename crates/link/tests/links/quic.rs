@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mosec_link::frame::{DEFAULT_MAX_BODY_BYTES, Frame, FrameBuffer, FrameError};
 use mosec_link::transport::{
-    ALPN, CloseCode, Connection, ListenerConfig, QuicConnector, QuicListener, Settings,
+    ALPN, CloseCode, Connection, LinkSettings, ListenerConfig, QuicConnector, QuicListener,
 };
 use mosec_link::{LinkError, LinkStats, Payload};
 use mosec_tls::{ClusterCa, Identity, Role, client_config, server_config};
@@ -43,7 +43,7 @@ fn listen(ca: &ClusterCa) -> String {
 }
 
 async fn connect(identity: &Identity, address: &str) -> Result<Connection, LinkError> {
-    let connector = QuicConnector::new(identity, Settings::default()).unwrap();
+    let connector = QuicConnector::new(identity, LinkSettings::default()).unwrap();
     bounded(connector.connect(address, None)).await
 }
 
@@ -112,7 +112,7 @@ async fn clients_without_a_certificate_are_rejected() {
 
 #[tokio::test]
 async fn both_ends_know_the_identity_of_the_other() {
-    let pair = bounded(quic_pair(Settings::default())).await;
+    let pair = bounded(quic_pair(LinkSettings::default())).await;
     assert_eq!(pair.upstream.peer.to_string(), "agent/node-1");
     assert_eq!(pair.agent.peer.to_string(), "gateway/edge");
 }
@@ -122,7 +122,7 @@ async fn a_node_with_an_unexpected_name_is_rejected() {
     let ca = ClusterCa::create().unwrap();
     let address = listen(&ca);
     let gateway = ca.issue(Role::Gateway, "edge").unwrap();
-    let connector = QuicConnector::new(gateway, Settings::default()).unwrap();
+    let connector = QuicConnector::new(gateway, LinkSettings::default()).unwrap();
     let expected = NodeId::new("node-2").unwrap();
     let rejected = bounded(connector.connect(&address, Some(&expected))).await;
     let wrong_peer = FrameError::WrongPeer {
@@ -135,9 +135,9 @@ async fn a_node_with_an_unexpected_name_is_rejected() {
 #[tokio::test]
 async fn connecting_fails_if_nothing_responds() {
     let ca = ClusterCa::create().unwrap();
-    let settings = Settings {
+    let settings = LinkSettings {
         connect_timeout: Duration::from_millis(200),
-        ..Settings::default()
+        ..LinkSettings::default()
     };
     let connector = QuicConnector::new(ca.issue(Role::Gateway, "edge").unwrap(), settings).unwrap();
     let silent = std::net::UdpSocket::bind(loopback()).unwrap();
@@ -264,7 +264,13 @@ async fn malformed_frames_end_the_link() {
 #[tokio::test]
 async fn only_upstreams_with_the_newer_protocol_name_support_parts() {
     bounded(async {
-        assert!(quic_pair(Settings::default()).await.agent.sender.supports_parts());
+        assert!(
+            quic_pair(LinkSettings::default())
+                .await
+                .agent
+                .sender
+                .supports_parts()
+        );
         let ca = ClusterCa::create().unwrap();
         let listener = QuicListener::bind(loopback(), agent_config(&ca)).unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -278,9 +284,9 @@ async fn only_upstreams_with_the_newer_protocol_name_support_parts() {
 #[tokio::test]
 async fn large_payloads_are_stored_in_the_arena_while_half_of_it_is_free() {
     bounded(async {
-        check_payloads_in_arena(quic_pair(Settings::default()).await).await;
-        check_payloads_in_arena(tcp_pair(Settings::default()).await).await;
-        check_payloads_in_arena(crate::without_udp::pair(Settings::default()).await).await;
+        check_payloads_in_arena(quic_pair(LinkSettings::default()).await).await;
+        check_payloads_in_arena(tcp_pair(LinkSettings::default()).await).await;
+        check_payloads_in_arena(crate::without_udp::pair(LinkSettings::default()).await).await;
     })
     .await;
 }
@@ -337,9 +343,9 @@ async fn a_payload_that_does_not_arrive_completely_releases_its_memory() {
 #[tokio::test]
 async fn small_frames_do_not_wait_behind_large_ones() {
     bounded_transfer(async {
-        send_small_frame_after_large_ones(quic_pair(Settings::default()).await).await;
-        send_small_frame_after_large_ones(tcp_pair(Settings::default()).await).await;
-        send_small_frame_after_large_ones(crate::without_udp::pair(Settings::default()).await).await;
+        send_small_frame_after_large_ones(quic_pair(LinkSettings::default()).await).await;
+        send_small_frame_after_large_ones(tcp_pair(LinkSettings::default()).await).await;
+        send_small_frame_after_large_ones(crate::without_udp::pair(LinkSettings::default()).await).await;
     })
     .await;
 }
@@ -369,7 +375,7 @@ async fn send_small_frame_after_large_ones(mut pair: Pair) {
 async fn the_data_in_transit_on_loopback_is_limited() {
     const FRAMES: u64 = 8;
     bounded(async {
-        let mut pair = quic_pair(Settings::default()).await;
+        let mut pair = quic_pair(LinkSettings::default()).await;
         for number in 0..FRAMES {
             let large = batch(number, [pattern(number, 3 * 1024 * 1024)]);
             pair.upstream.sender.send(large).unwrap();
@@ -385,9 +391,9 @@ async fn the_data_in_transit_on_loopback_is_limited() {
 
 #[tokio::test]
 async fn frames_above_the_limit_are_rejected_when_they_are_sent() {
-    let settings = Settings {
+    let settings = LinkSettings {
         max_body_bytes: 10_000,
-        ..Settings::default()
+        ..LinkSettings::default()
     };
     bounded(async {
         let mut pair = quic_pair(settings).await;
@@ -414,7 +420,7 @@ async fn frames_above_the_limit_are_rejected_when_they_are_sent() {
 #[tokio::test]
 async fn aborting_a_link_sends_the_reason_to_the_peer() {
     bounded(async {
-        let mut pair = quic_pair(Settings::default()).await;
+        let mut pair = quic_pair(LinkSettings::default()).await;
         pair.agent.sender.abort(CloseCode::Protocol);
         let reason = LinkError::Lost("closed by the peer: protocol".into());
         assert_eq!(read_until_end(&mut pair.upstream.receiver).await, Err(reason));
@@ -461,7 +467,7 @@ fn an_upstream_detects_a_restarted_agent_immediately() {
 #[tokio::test]
 async fn packets_on_loopback_are_large() {
     bounded(async {
-        let pair = quic_pair(Settings::default()).await;
+        let pair = quic_pair(LinkSettings::default()).await;
         // The size increases in steps, without a notification that the test could await.
         while pair.upstream.sender.max_packet_bytes().unwrap() <= 6000 {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -514,7 +520,7 @@ async fn shutdown_ends_links_that_are_still_open() {
 async fn statistics_include_the_bytes_that_a_link_transfers() {
     const BYTES: usize = 200_000;
     bounded(async {
-        let mut pair = quic_pair(Settings::default()).await;
+        let mut pair = quic_pair(LinkSettings::default()).await;
         let before = pair.upstream.sender.stats().unwrap();
         let progress_before = pair.upstream.receiver.progress();
         pair.upstream.sender.send(batch(1, [pattern(1, BYTES)])).unwrap();

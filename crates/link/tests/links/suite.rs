@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mosec_link::frame::Frame;
-use mosec_link::transport::{CloseCode, FrameReceiver, FrameSender, Settings};
+use mosec_link::transport::{CloseCode, FrameReceiver, FrameSender, LinkSettings};
 use mosec_link::{ItemResponse, Window};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
@@ -68,11 +68,11 @@ suite![
     idle_agents_send_heartbeats,
 ];
 
-fn settings() -> Settings {
-    Settings {
+fn settings() -> LinkSettings {
+    LinkSettings {
         // On busy hosts, the last frames may take longer than the default.
         close_grace: Duration::from_secs(10),
-        ..Settings::default()
+        ..LinkSettings::default()
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mosec_link::frame::Frame;
 use mosec_link::transport::{
-    Connection, FrameReceiver, ListenerConfig, QuicConnector, QuicListener, Settings, in_memory,
+    Connection, FrameReceiver, LinkSettings, ListenerConfig, QuicConnector, QuicListener, in_memory,
 };
 use mosec_link::{Batch, Disposition, Item, ItemResponse, LinkError, Payload};
 use mosec_shm_ring::{Arena, ArenaConfig, ShmBackend, ShmConfig};
@@ -55,7 +55,7 @@ pub(crate) fn arena(bytes: usize) -> Arena {
 }
 
 /// Returns a link over QUIC. As in a node agent, the agent's end has an arena.
-pub(crate) async fn quic_pair(settings: Settings) -> Pair {
+pub(crate) async fn quic_pair(settings: LinkSettings) -> Pair {
     let ca = ClusterCa::create().unwrap();
     let mut config = ListenerConfig::new(ca.issue(Role::Agent, "node-1").unwrap(), INCARNATION);
     config.settings = settings.clone();
@@ -74,7 +74,7 @@ pub(crate) async fn quic_pair(settings: Settings) -> Pair {
 }
 
 /// Returns a link over QUIC with a TCP connection for large frames.
-pub(crate) async fn tcp_pair(mut settings: Settings) -> Pair {
+pub(crate) async fn tcp_pair(mut settings: LinkSettings) -> Pair {
     settings.tcp_on_loopback = true;
     let mut pair = quic_pair(settings).await;
     let listener = pair.listener.take().unwrap();

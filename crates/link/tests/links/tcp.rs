@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
 use mosec_link::LinkError;
-use mosec_link::transport::{ALPN, FrameReceiver, QuicConnector, QuicListener, Settings};
+use mosec_link::transport::{ALPN, FrameReceiver, LinkSettings, QuicConnector, QuicListener};
 use mosec_tls::{ClusterCa, Identity, Role, client_config};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -22,7 +22,7 @@ const MIB: usize = 1024 * 1024;
 async fn large_frames_use_tcp_in_both_directions() {
     const BYTES: usize = 32 * MIB;
     bounded(async {
-        let mut pair = tcp_pair(Settings::default()).await;
+        let mut pair = tcp_pair(LinkSettings::default()).await;
         let sent = batch(1, [pattern(1, BYTES)]);
         pair.upstream.sender.send(sent.clone()).unwrap();
         let received = next_frame(&mut pair.agent.receiver).await;
@@ -114,9 +114,9 @@ async fn pair_with_proxy(max_tcp_bytes: Option<u64>) -> (Pair, Option<JoinHandle
     let ca = ClusterCa::create().unwrap();
     let listener = QuicListener::bind(loopback(), agent_config(&ca)).unwrap();
     let (address, forwarding) = start_proxy(listener.local_addr().unwrap(), max_tcp_bytes).await;
-    let settings = Settings {
+    let settings = LinkSettings {
         tcp_on_loopback: true,
-        ..Settings::default()
+        ..LinkSettings::default()
     };
     let connector = QuicConnector::new(ca.issue(Role::Gateway, "edge").unwrap(), settings).unwrap();
     let address = address.to_string();

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use mosec_link::LinkError;
-use mosec_link::transport::{ALPN, CloseCode, Connection, QuicConnector, QuicListener, Settings};
+use mosec_link::transport::{ALPN, CloseCode, Connection, LinkSettings, QuicConnector, QuicListener};
 use mosec_tls::{ClusterCa, Identity, Role, client_config, server_config};
 use mosec_types::Trust;
 use mosec_types::topology::MAX_PAUSE;
@@ -39,7 +39,7 @@ struct Network {
 }
 
 impl Network {
-    async fn start(settings: Settings) -> Self {
+    async fn start(settings: LinkSettings) -> Self {
         let ca = ClusterCa::create().unwrap();
         let mut config = agent_config(&ca);
         config.settings = settings.clone();
@@ -96,12 +96,12 @@ async fn forward_tcp(mut front: TcpStream, agent: SocketAddr, mut is_paused: wat
 }
 
 async fn linked() -> (Network, Pair) {
-    let mut network = Network::start(Settings::default()).await;
+    let mut network = Network::start(LinkSettings::default()).await;
     let pair = network.connect().await;
     (network, pair)
 }
 
-pub(crate) async fn pair(settings: Settings) -> Pair {
+pub(crate) async fn pair(settings: LinkSettings) -> Pair {
     let mut pair = Network::start(settings).await.connect().await;
     pair.agent.receiver.use_arena(arena(16 << 20));
     assert!(pair.upstream.sender.is_tcp_only() && pair.agent.sender.is_tcp_only());
@@ -215,9 +215,9 @@ async fn links_move_to_udp_when_it_works_and_back_when_it_stops() {
 }
 
 #[tokio::test]
-async fn tunnels_continue_through_a_detour_which_ends_after_its_last_link() {
+async fn tunnels_continue_through_a_fallback_which_ends_after_its_last_link() {
     bounded_transfer(async {
-        let mut network = Network::start(Settings::default()).await;
+        let mut network = Network::start(LinkSettings::default()).await;
         network.max_udp_bytes.store(usize::MAX, Relaxed);
         let (pair, other) = (network.connect().await, network.connect().await);
         assert!(!pair.upstream.sender.is_tcp_only());
@@ -226,7 +226,7 @@ async fn tunnels_continue_through_a_detour_which_ends_after_its_last_link() {
         let mut incoming = pair.upstream.tunnels.accept().await.stream;
         incoming.read_exact(&mut [0; 5]).await.unwrap();
 
-        // Both ends fill their congestion windows before the detour opens.
+        // Both ends fill their congestion windows before the TCP fallback opens.
         network.max_udp_bytes.store(0, Relaxed);
         let data = pattern(1, 4 << 20);
         let exchanges = [tunnel, incoming].map(|stream| async {
@@ -236,7 +236,7 @@ async fn tunnels_continue_through_a_detour_which_ends_after_its_last_link() {
             (reader, writer)
         });
         let (connector, node) = (&network.connector, &pair.upstream.peer.name);
-        // The link that opens the detour ends at once, as it does if it has no requests.
+        // The link that opens the TCP fallback ends at once, as it does if it has no requests.
         let successor = async {
             let successor = connector
                 .successor(&network.address, node, &other.upstream.sender, 0)
@@ -247,7 +247,7 @@ async fn tunnels_continue_through_a_detour_which_ends_after_its_last_link() {
         let (successor, _open) = tokio::join!(successor, futures_util::future::join_all(exchanges));
         assert!(successor.sender.is_tcp_only() && pair.upstream.sender.is_tcp_only());
 
-        // An attempt over UDP must not succeed through the detour, and must succeed beside it once UDP is back.
+        // An attempt over UDP must not succeed through the TCP fallback, and must succeed beside it once UDP is back.
         let mut next = std::pin::pin!(connector.successor(&network.address, node, &successor.sender, 0));
         timeout(Duration::from_secs(2), &mut next).await.unwrap_err();
         network.max_udp_bytes.store(usize::MAX, Relaxed);
@@ -266,7 +266,7 @@ async fn tunnels_continue_through_a_detour_which_ends_after_its_last_link() {
 }
 
 #[tokio::test]
-async fn an_agent_closes_the_detour_of_a_revoked_upstream() {
+async fn an_agent_closes_the_fallback_of_a_revoked_upstream() {
     bounded(async {
         let ca = ClusterCa::create().unwrap();
         let config = agent_config(&ca);
@@ -284,7 +284,7 @@ async fn an_agent_closes_the_detour_of_a_revoked_upstream() {
             revoked: [("gateway/edge".into(), u64::MAX)].into(),
             ..Trust::default()
         }));
-        // An unused detour would close after the longest pause.
+        // An unused TCP fallback would close after the longest pause.
         timeout(MAX_PAUSE / 2, stream.read_u8())
             .await
             .unwrap()
@@ -319,9 +319,9 @@ async fn a_silent_link_moves_to_tcp_although_small_packets_arrive() {
 #[tokio::test]
 async fn udp_is_preferred_even_if_tcp_connects_first() {
     // With this, TCP connects after 5 s. UDP then has 7.5 s, in which QUIC repeats its packet.
-    let settings = Settings {
+    let settings = LinkSettings {
         connect_timeout: Duration::from_secs(30),
-        ..Settings::default()
+        ..LinkSettings::default()
     };
     bounded(async {
         let network = Network::start(settings).await;
@@ -340,13 +340,13 @@ async fn udp_is_preferred_even_if_tcp_connects_first() {
 #[tokio::test]
 async fn both_ends_check_the_certificate_of_the_other() {
     bounded(async {
-        let network = Network::start(Settings::default()).await;
+        let network = Network::start(LinkSettings::default()).await;
         let (ca, address) = (&network.ca, &network.address);
         let foreign = ClusterCa::create().unwrap().issue(Role::Gateway, "edge").unwrap();
         let trusting = Identity::from_pem(ca.ca_pem(), foreign.cert_pem(), foreign.key_pem()).unwrap();
         let identities = [ca.issue(Role::Admin, "alice").unwrap(), foreign, trusting];
         let rejections = identities.map(|identity| async move {
-            let connector = QuicConnector::new(identity, Settings::default()).unwrap();
+            let connector = QuicConnector::new(identity, LinkSettings::default()).unwrap();
             let error = connector.connect(address, None).await.unwrap_err();
             assert!(error.to_string().contains("TCP"), "{error}");
         });
@@ -372,7 +372,7 @@ async fn an_agent_of_an_earlier_release_is_reported_with_advice() {
     let acceptor = TlsAcceptor::from(Arc::new(tls));
     tokio::spawn(async move { acceptor.accept(tcp.accept().await.unwrap().0).await.is_ok() });
     let connector =
-        QuicConnector::new(ca.issue(Role::Gateway, "edge").unwrap(), Settings::default()).unwrap();
+        QuicConnector::new(ca.issue(Role::Gateway, "edge").unwrap(), LinkSettings::default()).unwrap();
     let error = connector.connect(&address, None).await.unwrap_err();
     assert!(
         error.to_string().ends_with("upgrade it, or open its UDP port"),
@@ -383,7 +383,7 @@ async fn an_agent_of_an_earlier_release_is_reported_with_advice() {
 #[tokio::test]
 async fn a_refused_tcp_connection_is_reported() {
     let identity = ClusterCa::create().unwrap().issue(Role::Gateway, "edge").unwrap();
-    let connector = QuicConnector::new(identity, Settings::default()).unwrap();
+    let connector = QuicConnector::new(identity, LinkSettings::default()).unwrap();
     let (_udp, tcp) = bind_both().await;
     let peer = tcp.local_addr().unwrap().to_string();
     // While this connection exists, no other test gets the port.
@@ -400,7 +400,7 @@ async fn a_refused_tcp_connection_is_reported() {
 #[tokio::test]
 async fn invalid_packets_and_idle_connections_do_not_prevent_links_over_udp() {
     bounded(async {
-        let network = Network::start(Settings::default()).await;
+        let network = Network::start(LinkSettings::default()).await;
         let agent = network.listener.local_addr().unwrap();
         let tls = client_config(
             network.ca.issue(Role::Gateway, "edge").unwrap(),

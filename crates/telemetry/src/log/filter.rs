@@ -23,6 +23,10 @@ const MOVED_TARGETS: &[(&str, &str)] = &[
     ("mosec_wire::control", "mosec_api"),
     ("mosec_wire::http", "mosec_tls::http"),
     ("mosec_wire::link", "mosec_link"),
+    (
+        "mosec_wire::link::transport::detour",
+        "mosec_link::transport::tcp_fallback",
+    ),
     ("mosec_wire::port", "mosec_os::port"),
     ("mosec_wire::tls", "mosec_tls"),
 ];

@@ -28,7 +28,7 @@ impl FromStr for Protocol {
 
 /// The kind of a request to a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Call {
+pub enum InferenceCall {
     Metadata,
     Config,
     Infer,
@@ -37,23 +37,23 @@ pub enum Call {
 
 /// The parts of `/v2/models/NAME[/versions/VERSION][/CALL]`.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Target<'a> {
+pub struct InferencePath<'a> {
     pub name: &'a str,
     /// Empty if the client accepts any version.
     pub version: &'a str,
-    pub call: Call,
+    pub call: InferenceCall,
 }
 
-impl<'a> Target<'a> {
+impl<'a> InferencePath<'a> {
     pub fn parse(path: &'a str) -> Option<Self> {
         let split = |text: &'a str| text.split_at(text.find('/').unwrap_or(text.len()));
         let (name, rest) = split(path.strip_prefix(TENSOR_MODELS_PATH)?);
         let (version, rest) = rest.strip_prefix("/versions/").map_or(("", rest), split);
         let call = match rest {
-            "" => Call::Metadata,
-            "/config" => Call::Config,
-            "/infer" => Call::Infer,
-            "/ready" => Call::Ready,
+            "" => InferenceCall::Metadata,
+            "/config" => InferenceCall::Config,
+            "/infer" => InferenceCall::Infer,
+            "/ready" => InferenceCall::Ready,
             _ => return None,
         };
         Some(Self { name, version, call })
@@ -62,7 +62,7 @@ impl<'a> Target<'a> {
 
 /// Returns the path of the model that would answer requests for `path`.
 pub(super) fn model_path(path: &str) -> Option<&str> {
-    let target = Target::parse(path).filter(|it| matches!(it.version, "" | "1"))?;
+    let target = InferencePath::parse(path).filter(|it| matches!(it.version, "" | "1"))?;
     path.get(..TENSOR_MODELS_PATH.len() + target.name.len())
 }
 
@@ -137,19 +137,19 @@ mod tests {
     #[test]
     fn a_path_has_a_model_a_version_and_a_call() {
         for (end, expected) in [
-            ("a", Some(("a", "", Call::Metadata))),
-            ("infer", Some(("infer", "", Call::Metadata))),
-            ("a/infer", Some(("a", "", Call::Infer))),
-            ("a/versions/1", Some(("a", "1", Call::Metadata))),
-            ("a/versions/2/ready", Some(("a", "2", Call::Ready))),
-            ("versions/config", Some(("versions", "", Call::Config))),
+            ("a", Some(("a", "", InferenceCall::Metadata))),
+            ("infer", Some(("infer", "", InferenceCall::Metadata))),
+            ("a/infer", Some(("a", "", InferenceCall::Infer))),
+            ("a/versions/1", Some(("a", "1", InferenceCall::Metadata))),
+            ("a/versions/2/ready", Some(("a", "2", InferenceCall::Ready))),
+            ("versions/config", Some(("versions", "", InferenceCall::Config))),
             ("a/", None),
             ("a/stats", None),
             ("a/infer/x", None),
         ] {
             let path = format!("/v2/models/{end}");
             assert_eq!(
-                Target::parse(&path).map(|it| (it.name, it.version, it.call)),
+                InferencePath::parse(&path).map(|it| (it.name, it.version, it.call)),
                 expected,
                 "{path}"
             );

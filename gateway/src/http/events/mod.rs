@@ -46,9 +46,9 @@ const SLOW_CLIENT_ERROR: &[u8] = b"the client reads too slowly";
 /// If there is no event for `idle_timeout`, the stream ends with an error.
 pub(crate) fn channel(idle_timeout: Duration, error_format: ErrorFormat) -> (EventSink, EventStream) {
     let now = Instant::now();
-    let channel = Arc::new(Channel {
+    let channel = Arc::new(EventChannel {
         idle_timeout,
-        state: Mutex::new(State {
+        state: Mutex::new(EventsState {
             error_format,
             unread: BytesMut::new(),
             unread_events: 0,
@@ -85,12 +85,12 @@ pub(crate) fn is_event_stream(mime: &[u8]) -> bool {
     mime.starts_with(b"text/event-stream")
 }
 
-struct Channel {
+struct EventChannel {
     idle_timeout: Duration,
-    state: Mutex<State>,
+    state: Mutex<EventsState>,
 }
 
-struct State {
+struct EventsState {
     error_format: ErrorFormat,
     /// Formatted events that the client has not read.
     unread: BytesMut,
@@ -110,7 +110,7 @@ struct State {
 }
 
 /// Receives the events and the response of one request.
-pub(crate) struct EventSink(Arc<Channel>);
+pub(crate) struct EventSink(Arc<EventChannel>);
 
 impl ResponseSink for EventSink {
     fn respond(self: Box<Self>, outcome: Outcome) {
@@ -164,7 +164,7 @@ impl ResponseSink for EventSink {
     }
 }
 
-impl State {
+impl EventsState {
     /// Returns whether another event of `bytes` would exceed the limits for unread events. The first unread
     /// event may have any size.
     fn is_client_too_slow(&self, bytes: usize, now: Instant) -> bool {
@@ -251,7 +251,7 @@ type Resend = Box<dyn FnMut(Returned) -> Result<EventStream, ErrorCode> + Send>;
 
 /// Body of a response that is a stream of events. Dropping it cancels the request.
 pub(crate) struct EventStream {
-    channel: Arc<Channel>,
+    channel: Arc<EventChannel>,
     next_keep_alive: Instant,
     timer: Pin<Box<Sleep>>,
     on_end: Option<Box<dyn FnOnce(StreamEnd) + Send>>,

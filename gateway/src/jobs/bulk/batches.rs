@@ -1,22 +1,22 @@
 //! Describes and cancels batches.
 
-use mosec_jobs::bulk::{Batch, Ending};
+use mosec_jobs::bulk::{BulkBatch, Ending};
 use serde_json::{Value, json};
 
-use super::call::{Call, Refusal, Reply, respond};
+use super::call::{BulkError, BulkRequest, BulkResult, respond};
 
-pub(super) async fn retrieve(call: &Call<'_>, id: &str) -> Reply {
+pub(super) async fn retrieve(call: &BulkRequest<'_>, id: &str) -> BulkResult {
     let batch = call.store.batch(id, &call.owner).await?;
-    Ok(respond(&describe(&batch.ok_or(Refusal::UnknownBatch)?)))
+    Ok(respond(&describe(&batch.ok_or(BulkError::UnknownBatch)?)))
 }
 
 /// A finished batch is returned unchanged, so that a repeated or late request is no error.
-pub(super) async fn cancel(call: &Call<'_>, id: &str) -> Reply {
+pub(super) async fn cancel(call: &BulkRequest<'_>, id: &str) -> BulkResult {
     let batch = call.store.stop_batch(id, &call.owner, &Ending::Cancelled).await?;
-    Ok(respond(&describe(&batch.ok_or(Refusal::UnknownBatch)?)))
+    Ok(respond(&describe(&batch.ok_or(BulkError::UnknownBatch)?)))
 }
 
-pub(super) fn describe(batch: &Batch) -> Value {
+pub(super) fn describe(batch: &BulkBatch) -> Value {
     let status = batch.status();
     let seconds = |time: Option<i64>| time.map(|ms| ms / 1000);
     let finished_as = |name| seconds(batch.finished.filter(|_| status == name));

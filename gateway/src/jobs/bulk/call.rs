@@ -10,24 +10,24 @@ use serde_json::Value;
 
 use crate::http::errors::ErrorFormat;
 use crate::http::response::{self, HttpResponse};
-use crate::jobs::caller::Caller;
+use crate::jobs::caller::JobClient;
 use crate::jobs::failure;
 use crate::keys::Rejection;
 use crate::request::key_rejection;
 use crate::shared::Shared;
 
-pub(super) struct Call<'a> {
+pub(super) struct BulkRequest<'a> {
     pub(super) shared: &'a Shared,
     pub(super) store: &'a Store,
-    pub(super) caller: Caller,
+    pub(super) caller: JobClient,
     pub(super) owner: String,
 }
 
-impl Call<'_> {
+impl BulkRequest<'_> {
     /// If all routes with jobs need a key, a client without one must learn that, and not that its batch is missing.
-    pub(super) fn blame_key(&self, refusal: Refusal) -> Refusal {
+    pub(super) fn blame_key(&self, refusal: BulkError) -> BulkError {
         match (&refusal, self.caller.require_key()) {
-            (Refusal::UnknownFile | Refusal::UnknownBatch | Refusal::Invalid(_), Err(rejection))
+            (BulkError::UnknownFile | BulkError::UnknownBatch | BulkError::Invalid(_), Err(rejection))
                 if self.has_routes() && self.caller.may_upload(self.shared).is_err() =>
             {
                 rejection.into()
@@ -42,9 +42,9 @@ impl Call<'_> {
     }
 }
 
-pub(super) type Reply = Result<HttpResponse, Refusal>;
+pub(super) type BulkResult = Result<HttpResponse, BulkError>;
 
-pub(super) enum Refusal {
+pub(super) enum BulkError {
     Invalid(String),
     TooLarge(&'static str),
     UnknownFile,
@@ -57,7 +57,7 @@ pub(super) enum Refusal {
     Store(mosec_jobs::Error),
 }
 
-impl Refusal {
+impl BulkError {
     pub(super) fn into_response(self, shared: &Shared) -> HttpResponse {
         let format = ErrorFormat::OpenAi;
         let not_found = |code, noun| {
@@ -105,19 +105,19 @@ impl Refusal {
     }
 }
 
-impl From<Rejection> for Refusal {
+impl From<Rejection> for BulkError {
     fn from(rejection: Rejection) -> Self {
         Self::Key(rejection)
     }
 }
 
-impl From<ErrorCode> for Refusal {
+impl From<ErrorCode> for BulkError {
     fn from(code: ErrorCode) -> Self {
         Self::Gateway(code)
     }
 }
 
-impl From<mosec_jobs::Error> for Refusal {
+impl From<mosec_jobs::Error> for BulkError {
     fn from(error: mosec_jobs::Error) -> Self {
         Self::Store(error)
     }

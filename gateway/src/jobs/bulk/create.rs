@@ -9,7 +9,7 @@ use mosec_types::units;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::call::{Call, Refusal, Reply, respond};
+use super::call::{BulkError, BulkRequest, BulkResult, respond};
 use super::{batches, files};
 use crate::http::hint;
 use crate::jobs::{template, webhooks};
@@ -25,7 +25,7 @@ const NO_CALL: &str =
 
 #[derive(Deserialize)]
 #[serde(expecting = "an object with input_file_id and endpoint")]
-struct Settings {
+struct BulkSettings {
     input_file_id: String,
     endpoint: String,
     completion_window: Option<String>,
@@ -33,11 +33,11 @@ struct Settings {
     output_expires_after: Option<Value>,
 }
 
-pub(super) async fn create(call: &Call<'_>, request: &mut Inbound) -> Reply {
+pub(super) async fn create(call: &BulkRequest<'_>, request: &mut Inbound) -> BulkResult {
     let _permit = call.caller.admit(call.shared).await?;
     let body = read_early(call.shared, request, MAX_BODY_BYTES).await?;
-    let settings: Settings = serde_json::from_str(&mosec_files::text::decode_lossy(&body))
-        .map_err(|error| Refusal::Invalid(format!("cannot read the JSON of the batch: {error}")))?;
+    let settings: BulkSettings = serde_json::from_str(&mosec_files::text::decode_lossy(&body))
+        .map_err(|error| BulkError::Invalid(format!("cannot read the JSON of the batch: {error}")))?;
     let routes = find_routes(call, &settings.endpoint, &request.head.headers)?;
     let completion_window = settings.completion_window.unwrap_or_else(|| "24h".into());
     let seconds = settings
@@ -60,7 +60,7 @@ pub(super) async fn create(call: &Call<'_>, request: &mut Inbound) -> Reply {
         webhook: webhook.unwrap_or_default(),
     };
     let batch = call.store.create_batch(&call.owner, &batch, &routes).await?;
-    let mut response = respond(&batches::describe(&batch.ok_or(Refusal::UnknownFile)?));
+    let mut response = respond(&batches::describe(&batch.ok_or(BulkError::UnknownFile)?));
     if ignores_webhook {
         let problem = "the webhook of a batch is not allowed";
         call.shared
@@ -71,7 +71,7 @@ pub(super) async fn create(call: &Call<'_>, request: &mut Inbound) -> Reply {
     Ok(response)
 }
 
-fn find_routes(call: &Call<'_>, endpoint: &str, headers: &HeaderMap) -> Result<Routes, Refusal> {
+fn find_routes(call: &BulkRequest<'_>, endpoint: &str, headers: &HeaderMap) -> Result<Routes, BulkError> {
     let routes = template::for_batch(call.shared, &call.caller, endpoint, headers)
         .filter(|_| endpoint.len() <= MAX_ENDPOINT_BYTES);
     if routes.is_none() && template::needs_key(call.shared, endpoint) {
@@ -79,16 +79,16 @@ fn find_routes(call: &Call<'_>, endpoint: &str, headers: &HeaderMap) -> Result<R
     }
     routes.ok_or_else(|| {
         let remedy = "check the path, that its route has `jobs`, and that your API key may use it";
-        Refusal::Invalid(format!("the endpoint {endpoint:?} takes no batches: {remedy}"))
+        BulkError::Invalid(format!("the endpoint {endpoint:?} takes no batches: {remedy}"))
     })
 }
 
-fn parse_window(text: &str) -> Result<Duration, Refusal> {
+fn parse_window(text: &str) -> Result<Duration, BulkError> {
     let window = units::parse_duration(text)
         .ok()
         .filter(|window| !window.is_zero() && *window <= MAX_WINDOW);
     window.ok_or_else(|| {
-        Refusal::Invalid(format!(
+        BulkError::Invalid(format!(
             "completion_window is {text:?}: use a time such as 24h, up to 168h"
         ))
     })

@@ -9,7 +9,7 @@ use hyper::header::{CONTENT_LENGTH, HeaderValue, X_CONTENT_TYPE_OPTIONS};
 use mosec_jobs::bulk::File;
 use serde_json::{Value, json};
 
-use super::call::{Call, Refusal, Reply, respond, uncached};
+use super::call::{BulkError, BulkRequest, BulkResult, respond, uncached};
 use crate::http::response;
 use crate::http::response_body::{BodyError, ResponseBody};
 use crate::http::stall::ReadProgress;
@@ -18,33 +18,33 @@ const DEFAULT_KEEP: Duration = Duration::from_secs(7 * 86_400);
 /// As in OpenAI's API.
 const MAX_KEEP_SECONDS: u64 = 30 * 86_400;
 
-pub(super) async fn retrieve(call: &Call<'_>, id: &str) -> Reply {
+pub(super) async fn retrieve(call: &BulkRequest<'_>, id: &str) -> BulkResult {
     let file = call
         .store
         .file(id, &call.owner)
         .await?
-        .ok_or(Refusal::UnknownFile)?;
+        .ok_or(BulkError::UnknownFile)?;
     Ok(respond(&describe(&file)))
 }
 
-pub(super) async fn delete(call: &Call<'_>, id: &str) -> Reply {
+pub(super) async fn delete(call: &BulkRequest<'_>, id: &str) -> BulkResult {
     // The deletion must still be tried, because it may free a full disk.
     if let Err(error) = call.store.keep_errors(id, &call.owner).await {
         tracing::warn!(%error, "cannot keep the errors of a deleted file for `mosectl jobs errors`");
     }
     match call.store.delete_file(id, &call.owner).await? {
         true => Ok(respond(&json!({"id": id, "object": "file", "deleted": true}))),
-        false => Err(Refusal::UnknownFile),
+        false => Err(BulkError::UnknownFile),
     }
 }
 
 /// Streams a file. Its declared length lets the client notice if the stream breaks.
-pub(super) async fn download(call: &Call<'_>, id: &str) -> Reply {
+pub(super) async fn download(call: &BulkRequest<'_>, id: &str) -> BulkResult {
     let File { id, bytes, .. } = call
         .store
         .file(id, &call.owner)
         .await?
-        .ok_or(Refusal::UnknownFile)?;
+        .ok_or(BulkError::UnknownFile)?;
     let state = (call.store.clone(), id, ReadProgress::watch(), 0);
     let frames = stream::try_unfold(state, move |(store, id, progress, offset)| async move {
         if offset == bytes {
@@ -84,13 +84,13 @@ pub(super) fn describe(file: &File) -> Value {
 }
 
 /// Returns how long a file is kept, from the `seconds` of the parameter with this name.
-pub(super) fn keep(name: &str, seconds: Option<String>) -> Result<Duration, Refusal> {
+pub(super) fn keep(name: &str, seconds: Option<String>) -> Result<Duration, BulkError> {
     let Some(seconds) = seconds else {
         return Ok(DEFAULT_KEEP);
     };
     match seconds.parse() {
         Ok(seconds @ 1..=MAX_KEEP_SECONDS) => Ok(Duration::from_secs(seconds)),
-        _ => Err(Refusal::Invalid(format!(
+        _ => Err(BulkError::Invalid(format!(
             "{name}.seconds is {seconds:.60}: use a number from 1 to {MAX_KEEP_SECONDS}"
         ))),
     }

@@ -13,10 +13,10 @@ use std::sync::Arc;
 
 use mosec_jobs::Store;
 
-use self::call::{Call, Refusal, Reply};
+use self::call::{BulkError, BulkRequest, BulkResult};
 pub(super) use self::size::refuse_large_line;
 pub(super) use self::tasks::run;
-use super::caller::Caller;
+use super::caller::JobClient;
 use crate::http::response::HttpResponse;
 use crate::request::inbound::Inbound;
 use crate::shared::Shared;
@@ -50,8 +50,8 @@ pub(super) fn owns(path: &str) -> bool {
 }
 
 pub(super) async fn handle(shared: &Arc<Shared>, store: &Store, request: &mut Inbound) -> HttpResponse {
-    let caller = Caller::of(shared, &request.head.headers);
-    let call = Call {
+    let caller = JobClient::of(shared, &request.head.headers);
+    let call = BulkRequest {
         shared,
         store,
         owner: caller.owner(),
@@ -62,7 +62,7 @@ pub(super) async fn handle(shared: &Arc<Shared>, store: &Store, request: &mut In
     reply.unwrap_or_else(|refusal| call.blame_key(refusal).into_response(shared))
 }
 
-async fn serve(call: &Call<'_>, request: &mut Inbound) -> Reply {
+async fn serve(call: &BulkRequest<'_>, request: &mut Inbound) -> BulkResult {
     let (uri, method) = (request.head.uri.clone(), request.head.method.clone());
     let query = uri.query().unwrap_or_default();
     let resource = Resource::of(uri.path()).ok_or(mosec_types::ErrorCode::UnknownRoute)?;
@@ -76,9 +76,9 @@ async fn serve(call: &Call<'_>, request: &mut Inbound) -> Reply {
         (Resource::Batches, "GET" | "HEAD") => list::batches(call, query).await,
         (Resource::Batch(id), "GET" | "HEAD") => batches::retrieve(call, id).await,
         (Resource::Cancel(id), "POST") => batches::cancel(call, id).await,
-        (Resource::Files | Resource::Batches, _) => Err(Refusal::Method("GET,HEAD,POST")),
-        (Resource::File(_), _) => Err(Refusal::Method("GET,HEAD,DELETE")),
-        (Resource::Content(_) | Resource::Batch(_), _) => Err(Refusal::Method("GET,HEAD")),
-        (Resource::Cancel(_), _) => Err(Refusal::Method("POST")),
+        (Resource::Files | Resource::Batches, _) => Err(BulkError::Method("GET,HEAD,POST")),
+        (Resource::File(_), _) => Err(BulkError::Method("GET,HEAD,DELETE")),
+        (Resource::Content(_) | Resource::Batch(_), _) => Err(BulkError::Method("GET,HEAD")),
+        (Resource::Cancel(_), _) => Err(BulkError::Method("POST")),
     }
 }

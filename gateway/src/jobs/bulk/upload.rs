@@ -14,7 +14,7 @@ use mosec_types::ErrorCode;
 use multer::{Constraints, Field, Multipart, SizeLimit};
 use tokio::time::Instant;
 
-use super::call::{Call, Refusal, Reply, respond};
+use super::call::{BulkError, BulkRequest, BulkResult, respond};
 use super::files;
 use crate::config::{Config, MIN_BODY_RATE};
 use crate::http::request_body::RequestBody;
@@ -22,7 +22,7 @@ use crate::limits::body_memory::MemoryPermit;
 use crate::request::inbound::Inbound;
 
 const MAX_FILE_BYTES: u64 = 1 << 30;
-const TOO_LARGE: Refusal = Refusal::TooLarge("the file is larger than the limit of 1 GiB: split it");
+const TOO_LARGE: BulkError = BulkError::TooLarge("the file is larger than the limit of 1 GiB: split it");
 const MAX_FIELD_BYTES: u64 = 1024;
 /// Limit for received bytes that were not passed on as the file, because the parser has none for boundaries and headers.
 const MAX_OTHER_BYTES: usize = 4 << 20;
@@ -31,10 +31,10 @@ const RESERVED_BYTES: u64 = 1 << 20;
 const MAX_NAME_CHARS: usize = 255;
 const USAGE: &str = "send a form, as with `curl -F purpose=batch -F file=@requests.jsonl`";
 
-pub(super) async fn receive(call: &Call<'_>, request: &mut Inbound) -> Reply {
+pub(super) async fn receive(call: &BulkRequest<'_>, request: &mut Inbound) -> BulkResult {
     let shared = call.shared;
     if !call.has_routes() {
-        return Err(Refusal::Invalid(
+        return Err(BulkError::Invalid(
             "no route takes batches: give one the setting `jobs`".into(),
         ));
     }
@@ -43,7 +43,7 @@ pub(super) async fn receive(call: &Call<'_>, request: &mut Inbound) -> Reply {
         call.caller.admit(shared).await?,
         shared
             .clients
-            .admit_upload(request.origin.peer, &request.head.headers)?,
+            .admit_upload(request.sender.peer, &request.head.headers)?,
     );
     let mime = request
         .head
@@ -80,7 +80,7 @@ async fn read_form(
     mut form: Multipart<'_>,
     mut upload: Upload,
     other_bytes: &AtomicUsize,
-) -> Result<File, Refusal> {
+) -> Result<File, BulkError> {
     let (mut name, mut seconds) = (None, None);
     while let Some(mut field) = form.next_field().await? {
         match field.name().unwrap_or_default() {
@@ -96,7 +96,7 @@ async fn read_form(
             }
             "purpose" => match field.text().await?.trim() {
                 "batch" => {}
-                other => return Err(Refusal::Invalid(format!("purpose is {other:?}: use \"batch\""))),
+                other => return Err(BulkError::Invalid(format!("purpose is {other:?}: use \"batch\""))),
             },
             "expires_after[seconds]" => seconds = Some(field.text().await?),
             _ => {}
@@ -145,11 +145,11 @@ fn frames<'a>(
     })
 }
 
-fn invalid(problem: &str) -> Refusal {
-    Refusal::Invalid(format!("{problem}: {USAGE}"))
+fn invalid(problem: &str) -> BulkError {
+    BulkError::Invalid(format!("{problem}: {USAGE}"))
 }
 
-impl From<multer::Error> for Refusal {
+impl From<multer::Error> for BulkError {
     fn from(error: multer::Error) -> Self {
         match error {
             multer::Error::FieldSizeExceeded {

@@ -4,15 +4,15 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mosec_dispatch::Origin;
-use mosec_jobs::{Claim, Hold, Response, Retry, Store};
+use mosec_dispatch::QueueClass;
+use mosec_jobs::{Claim, Hold, JobResponse, Retry, Store};
 use mosec_types::Revision;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::blame::ErrorScope;
-use super::retry::{self, Decision};
-use super::send::{Repeat, send};
+use super::retry::{self, JobRetry};
+use super::send::{RepeatRouting, send};
 use crate::http::reply::{Failure, Reply};
 use crate::jobs::{failure, message};
 use crate::keys::Rejection;
@@ -30,7 +30,7 @@ const EXPIRY_MARGIN: Duration = Duration::from_secs(60);
 const KEY_DELAY: Duration = Duration::from_secs(3);
 
 pub(super) enum End {
-    Finished(Response, Evidence),
+    Finished(JobResponse, Evidence),
     Requeued(Retry),
     /// The job was cancelled, has expired, or belongs to another gateway.
     Revoked,
@@ -55,16 +55,16 @@ pub(super) async fn run(
     shared: &Arc<Shared>,
     store: &Store,
     claim: &Claim,
-    repeat: Option<Repeat>,
+    repeat: Option<RepeatRouting>,
     abort: &CancellationToken,
 ) -> End {
     let deadline = Instant::now() + claim.expires_in + EXPIRY_MARGIN;
-    let origin = Origin {
+    let class = QueueClass {
         is_repeat: repeat.is_some(),
         is_likely_bad: repeat.is_some_and(|it| it.is_likely_bad),
-        ..Origin::JOB
+        ..QueueClass::JOB
     };
-    let context = JobContext::new(&claim.id, &claim.owner, deadline, origin);
+    let context = JobContext::new(&claim.id, &claim.owner, deadline, class);
     let end = tokio::select! {
         // A job that was cancelled since its claim must not start, and a result counts more than the end of a drain.
         biased;
@@ -84,7 +84,7 @@ async fn send_until_end(
     store: &Store,
     claim: &Claim,
     context: &Arc<JobContext>,
-    repeat: Option<Repeat>,
+    repeat: Option<RepeatRouting>,
 ) -> End {
     // A suspect gets no further attempt, because it would lose its record in the store.
     let attempt = repeat.map_or(claim.attempt, |_| claim.max_attempts);
@@ -95,9 +95,9 @@ async fn send_until_end(
             return End::Requeued(Retry::NotStarted);
         }
         match failure.map(|failure| retry::decide(failure, pauses, attempt, claim.max_attempts)) {
-            Some(Decision::SendAfter(pause)) => sleep(pause).await,
-            Some(Decision::Requeue(retry)) => return End::Requeued(retry),
-            Some(Decision::Fail) | None => {
+            Some(JobRetry::SendAfter(pause)) => sleep(pause).await,
+            Some(JobRetry::Requeue(retry)) => return End::Requeued(retry),
+            Some(JobRetry::Fail) | None => {
                 let response = message::encode_response(response).with_exception(context.exception());
                 let evidence =
                     route.map_or(Evidence::Neutral, |it| weigh(&it, claim, response.code, failure));

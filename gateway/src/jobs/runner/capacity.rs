@@ -2,20 +2,20 @@
 
 use mosec_jobs::OtherRunners;
 
-use super::pace::Capacity;
+use super::claim_policy::RouteCapacity;
 use crate::jobs::template;
 use crate::routing::Router;
 use crate::routing::route::Route;
 
 /// Returns `None` if no job should start. The leader starts a stopped pipeline when it learns of its backlog.
-pub(super) fn of(router: &Router, route: &Route, others: OtherRunners) -> Option<Capacity> {
+pub(super) fn of(router: &Router, route: &Route, others: OtherRunners) -> Option<RouteCapacity> {
     let own = of_revision(router, route, others)?;
     // In a rolling update, jobs run on the replicas of both revisions.
     let other = router.other_in_steps(route);
     let Some(other) = other.and_then(|it| of_revision(router, &it, others)) else {
         return Some(own);
     };
-    Some(Capacity {
+    Some(RouteCapacity {
         slots: own.slots + other.slots,
         usable: own.usable + other.usable,
         credits: own.credits + other.credits,
@@ -24,7 +24,7 @@ pub(super) fn of(router: &Router, route: &Route, others: OtherRunners) -> Option
     })
 }
 
-fn of_revision(router: &Router, route: &Route, others: OtherRunners) -> Option<Capacity> {
+fn of_revision(router: &Router, route: &Route, others: OtherRunners) -> Option<RouteCapacity> {
     let (pipeline, gate) = (&route.pipeline, router.gates.get(&route.pipeline.name));
     if route.unmet_feature.is_some()
         || !router.can_serve(route)
@@ -40,7 +40,7 @@ fn of_revision(router: &Router, route: &Route, others: OtherRunners) -> Option<C
         route.stages().next()?.slots() as usize
     };
     let first = router.dispatchers.dispatcher(route.first_stage)?;
-    Some(Capacity {
+    Some(RouteCapacity {
         slots: template::slots(route)?,
         usable: match (stages.len(), route.has_connections()) {
             (1, true) => first.max_in_flight(),

@@ -1,15 +1,15 @@
 //! Runs the jobs in the store.
 //!
-//! One loop reads the backlog, publishes it, and wakes the [`lane`] of each queue that has work. A lane is a task that
-//! compares the [`capacity`] of its route with its [`pace`], and owns a task for each [`attempt`].
+//! One loop reads the backlog, publishes it, and wakes the [`queue_runner`] of each queue that has work. A queue runner is a task that
+//! compares the [`capacity`] of its route with its [`claim_policy`], and owns a task for each [`attempt`].
 //! After an error, [`retry`] decides about another attempt, and [`blame`] whether the job is at fault.
 
 mod attempt;
 mod blame;
 mod capacity;
+mod claim_policy;
 mod collect;
-mod lane;
-mod pace;
+mod queue_runner;
 mod retry;
 mod send;
 
@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use hyper::StatusCode;
-use mosec_jobs::{Backlog, Error};
+use mosec_jobs::{Error, RouteBacklog};
 use mosec_telemetry::saturating_i64;
 use mosec_types::text::with_causes;
 use mosec_types::{Topology, load};
@@ -29,8 +29,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
-use self::lane::{Common, Figures, Lane};
-use super::queue::Queue;
+use self::queue_runner::{Common, Figures, QueueRunner};
+use super::queue::JobQueue;
 use super::{failure, message};
 use crate::http::errors::ErrorFormat;
 use crate::job_store::JobStore;
@@ -101,12 +101,12 @@ struct Runner<'a> {
     job_store: &'a JobStore,
     topology: watch::Receiver<Arc<Topology>>,
     /// The queues that have unfinished jobs, or a route with `jobs`.
-    queues: HashMap<Queue, QueueState>,
+    queues: HashMap<JobQueue, JobQueueState>,
     tasks: &'a TaskTracker,
     stop: &'a CancellationToken,
 }
 
-struct QueueState {
+struct JobQueueState {
     wake: Arc<Notify>,
     metrics: Arc<JobMetrics>,
     figures: Arc<Figures>,
@@ -115,7 +115,7 @@ struct QueueState {
     _stop_lane: DropGuard,
 }
 
-type Backlogs = HashMap<Queue, Backlog>;
+type Backlogs = HashMap<JobQueue, RouteBacklog>;
 
 impl Runner<'_> {
     async fn follow_store(mut self) -> Infallible {
@@ -173,7 +173,7 @@ impl Runner<'_> {
     async fn wake_lanes(&mut self) -> Result<Backlogs, Error> {
         let rows = self.common.store.backlog().await?.into_iter();
         let backlogs: Backlogs = rows
-            .filter_map(|row| Some((Queue::parse(&row.route)?, row)))
+            .filter_map(|row| Some((JobQueue::parse(&row.route)?, row)))
             .collect();
         for (queue, backlog) in &backlogs {
             let state = self.state_of(queue);
@@ -184,23 +184,23 @@ impl Runner<'_> {
         Ok(backlogs)
     }
 
-    /// Starts the lane of a new queue.
-    fn state_of(&mut self, queue: &Queue) -> &mut QueueState {
+    /// Starts the queue runner of a new queue.
+    fn state_of(&mut self, queue: &JobQueue) -> &mut JobQueueState {
         self.queues.entry(queue.clone()).or_insert_with(|| {
             let shared = &self.common.shared;
             let metrics = Arc::new(shared.metrics.jobs.of(queue.pipeline.as_str(), &queue.path));
             let (wake, stop) = (Arc::new(Notify::new()), self.stop.child_token());
             let figures = Arc::<Figures>::default();
             if shared.config.http.jobs.runs_jobs() {
-                let lane = Lane::new(
+                let runner = QueueRunner::new(
                     self.common.clone(),
                     queue.clone(),
                     metrics.clone(),
                     figures.clone(),
                 );
-                self.tasks.spawn(lane.run(wake.clone(), stop.clone()));
+                self.tasks.spawn(runner.run(wake.clone(), stop.clone()));
             }
-            QueueState {
+            JobQueueState {
                 wake,
                 metrics,
                 figures,
@@ -213,7 +213,7 @@ impl Runner<'_> {
     fn follow_routes(&mut self, backlogs: &Backlogs) {
         let table = self.common.shared.router.routes.load_full();
         let routes = table.routes().filter(|route| route.jobs.is_some());
-        let current: HashSet<_> = routes.map(|route| Queue::of(route)).collect();
+        let current: HashSet<_> = routes.map(|route| JobQueue::of(route)).collect();
         self.queues
             .retain(|queue, _| backlogs.contains_key(queue) || current.contains(queue));
         for queue in &current {
@@ -230,7 +230,7 @@ impl Runner<'_> {
             *running += backlog.running;
             *oldest = backlog.oldest.max(*oldest);
         }
-        for (queue, QueueState { metrics, .. }) in &self.queues {
+        for (queue, JobQueueState { metrics, .. }) in &self.queues {
             let (queued, running, oldest) = by_path
                 .get(&(&queue.pipeline, &queue.path))
                 .copied()

@@ -13,7 +13,7 @@ const FIRST_PAUSE: Duration = Duration::from_millis(500);
 const MAX_PAUSES: u32 = 6;
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Decision {
+pub(super) enum JobRetry {
     /// The error is the result of the job, unless it is a [`fault`].
     Fail,
     /// The job keeps its slot meanwhile, which slows down its route.
@@ -22,34 +22,34 @@ pub(super) enum Decision {
 }
 
 /// `pauses`: the number of earlier pauses in this attempt. `attempt` counts from 1.
-pub(super) fn decide(failure: Failure, pauses: u32, attempt: u32, max_attempts: u32) -> Decision {
+pub(super) fn decide(failure: Failure, pauses: u32, attempt: u32, max_attempts: u32) -> JobRetry {
     let Failure::Error { code, may_have_run } = failure else {
-        return Decision::Fail;
+        return JobRetry::Fail;
     };
     let next_attempt = if attempt < max_attempts {
-        Decision::Requeue(Retry::Failed)
+        JobRetry::Requeue(Retry::Failed)
     } else {
-        Decision::Fail
+        JobRetry::Fail
     };
     match code {
-        _ if may_have_run && max_attempts == 1 => Decision::Fail,
+        _ if may_have_run && max_attempts == 1 => JobRetry::Fail,
         // All jobs of the route would get these errors, so they may wait without a limit.
         ErrorCode::NoReplica | ErrorCode::Draining | ErrorCode::UnknownStage => {
-            Decision::Requeue(Retry::NotStarted)
+            JobRetry::Requeue(Retry::NotStarted)
         }
-        ErrorCode::QueueFull if !may_have_run => Decision::Requeue(Retry::NotStarted),
+        ErrorCode::QueueFull if !may_have_run => JobRetry::Requeue(Retry::NotStarted),
         // The job is not at fault, but each try runs it again, so the pauses grow to eight minutes.
-        ErrorCode::DiskFull if max_attempts > 1 => Decision::SendAfter(FIRST_PAUSE * (1 << pauses.min(10))),
+        ErrorCode::DiskFull if max_attempts > 1 => JobRetry::SendAfter(FIRST_PAUSE * (1 << pauses.min(10))),
         // The job itself may cause these, for example with too many calls.
         ErrorCode::QueueFull | ErrorCode::BodyMemory if pauses < MAX_PAUSES => {
-            Decision::SendAfter(FIRST_PAUSE * (1 << pauses))
+            JobRetry::SendAfter(FIRST_PAUSE * (1 << pauses))
         }
         ErrorCode::QueueFull
         | ErrorCode::BodyMemory
         | ErrorCode::ArenaFull
         | ErrorCode::ReplicaLost
         | ErrorCode::WorkerCrashed => next_attempt,
-        _ => Decision::Fail,
+        _ => JobRetry::Fail,
     }
 }
 
@@ -104,9 +104,9 @@ mod tests {
                 attempt,
                 max_attempts,
             ) {
-                Decision::Fail => return Some(count),
-                Decision::SendAfter(_) => pauses += 1,
-                Decision::Requeue(retry) => {
+                JobRetry::Fail => return Some(count),
+                JobRetry::SendAfter(_) => pauses += 1,
+                JobRetry::Requeue(retry) => {
                     (pauses, attempt) = (0, attempt + u32::from(retry == Retry::Failed))
                 }
             }

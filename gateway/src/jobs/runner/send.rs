@@ -13,7 +13,7 @@ use crate::http::errors::ErrorFormat;
 use crate::http::reply::Reply;
 use crate::http::request_body::RequestBody;
 use crate::jobs::{bulk, failure, message, payload};
-use crate::request::inbound::{Inbound, Origin};
+use crate::request::inbound::{Inbound, RequestSender};
 use crate::request::job::JobContext;
 use crate::request::{self};
 use crate::routing::route::Route;
@@ -21,7 +21,7 @@ use crate::shared::Shared;
 
 /// The facts by which a job that has failed selects its next revision and replica.
 #[derive(Clone, Copy)]
-pub(super) struct Repeat {
+pub(super) struct RepeatRouting {
     pub(super) failed: Revision,
     pub(super) working: Option<Revision>,
     pub(super) is_likely_bad: bool,
@@ -34,7 +34,7 @@ pub(super) async fn send(
     store: &Store,
     claim: &Claim,
     context: Arc<JobContext>,
-    repeat: Option<Repeat>,
+    repeat: Option<RepeatRouting>,
 ) -> (Reply, Option<Arc<Route>>) {
     let Some(mut request) = restore(store, &claim.request, context) else {
         return (
@@ -48,7 +48,7 @@ pub(super) async fn send(
     if let Err(code) = shared.admission.reserve(&mut request.permits) {
         return (interrupted(code, ErrorFormat::Text), None);
     }
-    let entry = shared.begin_entry(request.origin.peer, &mut request.head, &request.body);
+    let entry = shared.begin_entry(request.sender.peer, &mut request.head, &request.body);
     let reply = Box::pin(run(shared, store, claim, request, repeat));
     let Some(entry) = entry else { return reply.await };
     entry.update(|line| (line.job_id, line.attempt) = (Some(claim.id.clone()), Some(claim.attempt)));
@@ -68,14 +68,14 @@ async fn run(
     store: &Store,
     claim: &Claim,
     mut request: Inbound,
-    repeat: Option<Repeat>,
+    repeat: Option<RepeatRouting>,
 ) -> (Reply, Option<Arc<Route>>) {
     let format = ErrorFormat::of_client(&request.head.headers);
     let mut admitted = match request::admit(shared, &mut request).await {
         Ok(admitted) => admitted,
         Err(reply) => return (reply, None),
     };
-    if let Some(Repeat { failed, working, .. }) = repeat {
+    if let Some(RepeatRouting { failed, working, .. }) = repeat {
         let selected =
             shared
                 .router
@@ -100,5 +100,5 @@ fn restore(store: &Store, stored: &Message, context: Arc<JobContext>) -> Option<
     head.headers.insert(CONTENT_LENGTH, body.length()?.into());
     head.headers
         .insert("mosec-stream", HeaderValue::from_static("false"));
-    Some(Inbound::new(head, body, Origin::job(peer, context)))
+    Some(Inbound::new(head, body, RequestSender::job(peer, context)))
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use mosec_types::Rate;
 use mosec_types::key_use::{KeyShare, KeyUse, LimitUse, Limits, WHOLE, equal_share};
 
-use super::demand::Demand;
+use super::demand::KeyDemand;
 use super::share::{Share, interval, share_for, share_of_rate, speed_of};
 use super::shortage::Shortage;
 
@@ -37,22 +37,22 @@ struct Grant {
 
 /// The limit that a request would exceed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Exceeded {
+pub(super) enum ExceededKeyLimit {
     Rate { retry_after: Duration },
     Parallel,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Admission {
+pub(super) enum KeyAdmission {
     /// The request has started, or is rejected.
-    Decided(Result<(), Exceeded>),
+    Decided(Result<(), ExceededKeyLimit>),
     /// It needs another attempt after the next grant, or at this time.
     Waits { until: Duration },
 }
 
 /// Use of a key at this gateway. Times count from any fixed start.
 #[derive(Debug, Default)]
-pub(super) struct Usage {
+pub(super) struct LocalKeyUse {
     /// Time until the bucket is full, on its own clock, as of `updated`.
     until_full: Duration,
     updated: Duration,
@@ -63,12 +63,12 @@ pub(super) struct Usage {
     pub(super) waiting: u32,
     shortage: Shortage,
     grant: Option<Grant>,
-    demand: Demand,
+    demand: KeyDemand,
 }
 
-impl Usage {
+impl LocalKeyUse {
     /// Starts a request, rejects it, or lets it wait for a larger share. `arrived`: the time of its first attempt.
-    pub(super) fn admit(&mut self, share: &Share, arrived: Duration, now: Duration) -> Admission {
+    pub(super) fn admit(&mut self, share: &Share, arrived: Duration, now: Duration) -> KeyAdmission {
         self.advance(share, now);
         let result = self.check(share);
         let until = match result {
@@ -77,10 +77,10 @@ impl Usage {
             Err(_) => self.shortage.await_reports(arrived, now),
         };
         if let Some(until) = until {
-            return Admission::Waits { until };
+            return KeyAdmission::Waits { until };
         }
         self.record(share, result, now);
-        Admission::Decided(result)
+        KeyAdmission::Decided(result)
     }
 
     /// Returns whether the share should move ahead of the regular reports.
@@ -89,12 +89,12 @@ impl Usage {
     }
 
     /// Records the decision on a request. A rejected one uses nothing, so that clients that retry too early still get their rate.
-    fn record(&mut self, share: &Share, result: Result<(), Exceeded>, now: Duration) {
+    fn record(&mut self, share: &Share, result: Result<(), ExceededKeyLimit>, now: Duration) {
         let requests = &mut self.demand.requests;
         if let Err(exceeded) = result {
             match exceeded {
-                Exceeded::Rate { .. } => requests.has_exceeded.rate = true,
-                Exceeded::Parallel => requests.has_exceeded.parallel = true,
+                ExceededKeyLimit::Rate { .. } => requests.has_exceeded.rate = true,
+                ExceededKeyLimit::Parallel => requests.has_exceeded.parallel = true,
             }
             self.shortage.record_rejection(now);
             return;
@@ -128,12 +128,12 @@ impl Usage {
     }
 
     /// Returns whether the current shares allow another request.
-    fn check(&self, share: &Share) -> Result<(), Exceeded> {
+    fn check(&self, share: &Share) -> Result<(), ExceededKeyLimit> {
         let granted = self.granted();
         if let Some(limit) = share.parallel
             && self.in_flight >= share.part_of(limit, granted.map(|it| it.parallel))
         {
-            return Err(Exceeded::Parallel);
+            return Err(ExceededKeyLimit::Parallel);
         }
         let Some(rate) = share.rate else { return Ok(()) };
         let granted = granted.map(|it| it.rate);
@@ -148,7 +148,7 @@ impl Usage {
             let larger = granted.filter(|&it| it > equal_share(share.gateways));
             larger.map_or(equal, |it| wait.div_f64(speed_of(it)))
         });
-        Err(Exceeded::Rate { retry_after })
+        Err(ExceededKeyLimit::Rate { retry_after })
     }
 
     /// Returns the time until the whole rate allows another request. `None` if it does now, as far as this gateway knows.
@@ -196,7 +196,7 @@ impl Usage {
         self.demand.sample(need, share.rate, now);
 
         let equal = equal_share(share.gateways);
-        let Demand { need, peak, .. } = self.demand;
+        let KeyDemand { need, peak, .. } = self.demand;
         let demand = |need: u32, peak: u32| {
             if self.waiting == 0 || need == 0 {
                 return peak;

@@ -1,6 +1,6 @@
 //! Sends the head and comments of an event stream that waits for a worker, because proxies close silent connections.
 //!
-//! A worker that gets the request soon does this itself. The steps in which a request waits therefore call [`Waiting::set`].
+//! A worker that gets the request soon does this itself. The steps in which a request waits therefore call [`WaitState::set`].
 
 mod body;
 
@@ -39,9 +39,9 @@ pub(super) fn is_needed(route: &Route) -> bool {
 
 /// Has the start of a request's wait and its body while the gateway is responsible for the head.
 #[derive(Default)]
-pub(super) struct Waiting(Mutex<Option<(Instant, Bytes)>>);
+pub(super) struct WaitState(Mutex<Option<(Instant, Bytes)>>);
 
-impl Waiting {
+impl WaitState {
     /// Records that a request with this body waits, or with `None` that it no longer does.
     pub(super) fn set(&self, body: Option<&Bytes>) {
         let mut slot = self.0.lock();
@@ -58,7 +58,7 @@ impl Waiting {
 pub(super) struct EarlyHead {
     route: Arc<Route>,
     format: ErrorFormat,
-    pub(super) waiting: Arc<Waiting>,
+    pub(super) waiting: Arc<WaitState>,
     hint: Hint,
 }
 

@@ -9,13 +9,13 @@ use hyper::{Method, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::name;
-use crate::http::cors::{self, Access};
+use crate::http::cors::{self, CorsAccess};
 use crate::http::response::{self, HttpResponse};
 use crate::routing::models::Candidates;
 
 /// Returns the response if the request is a preflight that one of the candidates might allow.
 pub(super) fn accept_preflight(candidates: &Candidates, head: &Parts) -> Option<HttpResponse> {
-    let access = Access::WithCookies(head.headers.get(ORIGIN)?.clone());
+    let access = CorsAccess::WithCookies(head.headers.get(ORIGIN)?.clone());
     let mut response = access.respond_to_preflight(head)?;
     access.apply(response.headers_mut());
     may_allow_pages(candidates).then_some(response)
@@ -38,7 +38,7 @@ pub(super) fn redirect(candidates: &Candidates, head: &Parts, model: &str) -> Op
     response
         .headers_mut()
         .extend(location.parse::<HeaderValue>().map(|value| (LOCATION, value)));
-    Access::WithCookies(origin.clone()).apply(response.headers_mut());
+    CorsAccess::WithCookies(origin.clone()).apply(response.headers_mut());
     Some(response)
 }
 

@@ -10,7 +10,7 @@ use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
 use super::name;
-use super::refusal::Refusal;
+use super::refusal::ModelRefusal;
 use crate::http::errors::{self, ErrorFormat};
 use crate::http::hint;
 use crate::http::response::{self, HttpResponse};
@@ -24,7 +24,7 @@ pub(super) fn respond(
     shared: &Shared,
     head: &Parts,
     has_app: impl Fn(Option<&KnownKey>) -> bool,
-) -> Option<Result<HttpResponse, Refusal>> {
+) -> Option<Result<HttpResponse, ModelRefusal>> {
     let (path, table) = (head.uri.path(), shared.router.routes.load());
     let models = &table.models.by_name;
     // A base URL such as `/team/v1` has a list of its own.
@@ -55,14 +55,14 @@ pub(super) fn respond(
     }
     Some(match key {
         _ if !is_read => Ok(errors::method_not_allowed(head, &methods, format)),
-        Err(rejection) if !models.values().any(is_visible) => Err(Refusal::Key(rejection)),
+        Err(rejection) if !models.values().any(is_visible) => Err(ModelRefusal::Key(rejection)),
         _ if wanted.is_empty() => {
             let visible = models.iter().filter(|(_, routes)| is_visible(routes));
             let names = Vec::from_iter(visible.map(|(name, _)| &**name));
             Ok(to_response(&describe_all(&names, format)))
         }
         _ if is_known => Ok(to_response(&describe(&wanted, format))),
-        _ => Err(Refusal::NotFound {
+        _ => Err(ModelRefusal::NotFound {
             name: name::shorten(&wanted),
             paths: Vec::new(),
         }),
@@ -70,7 +70,7 @@ pub(super) fn respond(
 }
 
 /// Returns the error for a model that has no route for a request.
-pub(super) fn not_found(shared: &Shared, name: String, path: &str, key: Option<&KnownKey>) -> Refusal {
+pub(super) fn not_found(shared: &Shared, name: String, path: &str, key: Option<&KnownKey>) -> ModelRefusal {
     let table = shared.router.routes.load();
     let routes = table.models.by_name.get(&*name).into_iter().flatten();
     let paths: Vec<_> = routes
@@ -78,8 +78,8 @@ pub(super) fn not_found(shared: &Shared, name: String, path: &str, key: Option<&
         .map(|route| route.path.clone())
         .collect();
     match hint::of_other_chat_api(path) {
-        Some((chat, remedy)) if paths.contains(&chat) => Refusal::OtherApi { name, chat, remedy },
-        _ => Refusal::NotFound { name, paths },
+        Some((chat, remedy)) if paths.contains(&chat) => ModelRefusal::OtherApi { name, chat, remedy },
+        _ => ModelRefusal::NotFound { name, paths },
     }
 }
 

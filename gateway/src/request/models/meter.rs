@@ -47,7 +47,7 @@ impl TokenMeter {
                 false => None,
             },
             revision: route.metrics.clone(),
-            counters: shared.metrics.tokens.of(request.origin.key.as_deref(), model),
+            counters: shared.metrics.tokens.of(request.sender.key.as_deref(), model),
         })
     }
 

@@ -23,7 +23,7 @@ use hyper::http::request::Parts;
 use mosec_types::ErrorCode;
 
 pub(super) use self::meter::TokenMeter;
-use self::refusal::Refusal;
+use self::refusal::ModelRefusal;
 use super::body_work;
 use super::inbound::Inbound;
 use super::receive::read_early;
@@ -81,10 +81,10 @@ pub(super) async fn select(shared: &Shared, request: &mut Inbound) -> Result<Arc
     };
     let head = &request.head;
     // With `--cors-origins`, a preflight would not have come this far.
-    let remedy = if let Some(origin) = cors::requested_method(head).and(cors::other_origin(head)) {
-        shared.failure_log.write_denied_origin(origin);
+    let remedy = if let Some(sender) = cors::requested_method(head).and(cors::other_origin(head)) {
+        shared.failure_log.write_denied_origin(sender);
         Some(hint::OTHER_ORIGIN.into())
-    } else if let Err(Refusal::TooLarge(limit)) = result {
+    } else if let Err(ModelRefusal::TooLarge(limit)) = result {
         let remedy = hint::of_size(limit);
         shared
             .failure_log
@@ -94,7 +94,7 @@ pub(super) async fn select(shared: &Shared, request: &mut Inbound) -> Result<Arc
         hint::has_double_version(head.uri.path()).then(|| hint::DOUBLE_VERSION.into())
     };
     let id = shared.new_request_id();
-    let failure = result.as_ref().err().and_then(Refusal::failure);
+    let failure = result.as_ref().err().and_then(ModelRefusal::failure);
     let mut response = result.unwrap_or_else(|refusal| {
         tracing::debug!(
             request_id = id.to_hex(),
@@ -115,8 +115,8 @@ async fn select_among(
     shared: &Shared,
     candidates: Candidates,
     request: &mut Inbound,
-) -> Result<ControlFlow<HttpResponse, Arc<Route>>, Refusal> {
-    let key = match &request.origin.job {
+) -> Result<ControlFlow<HttpResponse, Arc<Route>>, ModelRefusal> {
+    let key = match &request.sender.job {
         Some(job) => shared.keys.find_stored(&job.owner, None),
         None => shared.keys.identify(&request.head.headers),
     };
@@ -124,18 +124,18 @@ async fn select_among(
         && candidates.all_require_a_key()
     {
         request.discard_body().await;
-        return Err(Refusal::Key(rejection));
+        return Err(ModelRefusal::Key(rejection));
     }
     let max_bytes = candidates.max_request_bytes();
     let body = read_early(shared, request, usize::try_from(max_bytes).unwrap_or(usize::MAX)).await;
     let body = body.map_err(|code| match code {
-        ErrorCode::BodyTooLarge => Refusal::TooLarge(max_bytes),
-        code => Refusal::Gateway(code),
+        ErrorCode::BodyTooLarge => ModelRefusal::TooLarge(max_bytes),
+        code => ModelRefusal::Gateway(code),
     })?;
     let head = &mut request.head;
     let mut name = find_name(head, body.clone()).await;
     // A stage could find a name in a body that the gateway cannot read.
-    let is_unnamed = matches!(name, Err(Refusal::Name(name::NameError::Missing)));
+    let is_unnamed = matches!(name, Err(ModelRefusal::Name(name::NameError::Missing)));
     if is_unnamed {
         name = unnamed::find_model(&candidates, head, key.as_deref().ok());
     }
@@ -143,7 +143,7 @@ async fn select_among(
     let route = shared
         .router
         .select_model(head.uri.path(), name.as_deref().ok(), &head.headers);
-    let key = match (&request.origin.job, &route) {
+    let key = match (&request.sender.job, &route) {
         (Some(job), Some(route)) => shared.keys.find_stored(&job.owner, Some(&route.pipeline.name)),
         _ => key,
     };
@@ -161,7 +161,7 @@ async fn select_among(
     match key {
         Err(rejection) if route.requires_key => {
             route.metrics.count_rejection_named(rejection.name());
-            return Err(Refusal::Key(rejection));
+            return Err(ModelRefusal::Key(rejection));
         }
         // A client sends its key to all models. The code of an open one could use it for the others.
         _ if !route.requires_key => shared.keys.remove_from(&mut head.headers),
@@ -169,7 +169,7 @@ async fn select_among(
     }
     if body.len() as u64 > route.pipeline.max_request_bytes {
         route.metrics.count_rejection(ErrorCode::BodyTooLarge);
-        return Err(Refusal::TooLarge(route.pipeline.max_request_bytes));
+        return Err(ModelRefusal::TooLarge(route.pipeline.max_request_bytes));
     }
     if !is_unnamed
         && shared.config.http.cors_origins.is_empty()
@@ -180,7 +180,7 @@ async fn select_among(
     }
     // The meter cannot read a compressed response.
     head.headers.remove(ACCEPT_ENCODING);
-    request.origin.key = key.ok();
+    request.sender.key = key.ok();
     Ok(ControlFlow::Continue(route))
 }
 
@@ -201,11 +201,12 @@ pub(crate) fn model_in_query(uri: &hyper::Uri) -> Option<String> {
     name::find("", &[], uri.query()?).ok()
 }
 
-async fn find_name(head: &Parts, body: Bytes) -> Result<String, Refusal> {
+async fn find_name(head: &Parts, body: Bytes) -> Result<String, ModelRefusal> {
     let (uri, mime) = (head.uri.clone(), head.headers.get(CONTENT_TYPE).cloned());
     let find = move |body: &[u8]| {
         let mime = mime.as_ref().and_then(|value| value.to_str().ok());
-        name::find(mime.unwrap_or_default(), body, uri.query().unwrap_or_default()).map_err(Refusal::Name)
+        name::find(mime.unwrap_or_default(), body, uri.query().unwrap_or_default())
+            .map_err(ModelRefusal::Name)
     };
-    body_work::run(body, find).await.map_err(Refusal::Gateway)?
+    body_work::run(body, find).await.map_err(ModelRefusal::Gateway)?
 }

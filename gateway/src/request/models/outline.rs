@@ -15,13 +15,13 @@ const DATA_FIELD: &[u8] = b"data:";
 /// Finds the objects in a body that arrives in pieces: one object, a list, lines of JSON, or events.
 pub(super) struct Outlines {
     /// `None` if the body is no stream of events.
-    line: Option<Line>,
+    line: Option<EventLine>,
     follows_carriage_return: bool,
     object: Outline,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Line {
+enum EventLine {
     /// After this number of bytes of [`DATA_FIELD`].
     Start(usize),
     Data,
@@ -31,7 +31,7 @@ enum Line {
 impl Outlines {
     pub(super) fn new(has_events: bool) -> Self {
         Self {
-            line: has_events.then_some(Line::Start(0)),
+            line: has_events.then_some(EventLine::Start(0)),
             follows_carriage_return: false,
             object: Outline::default(),
         }
@@ -46,16 +46,16 @@ impl Outlines {
             let mut length = 1;
             match (*line, byte) {
                 (_, b'\n') if self.follows_carriage_return => {}
-                (Line::Start(0), b'\r' | b'\n') => self.object.reset(),
-                (_, b'\r' | b'\n') => *line = Line::Start(0),
+                (EventLine::Start(0), b'\r' | b'\n') => self.object.reset(),
+                (_, b'\r' | b'\n') => *line = EventLine::Start(0),
                 // Some servers send lines of JSON with the content type of events.
-                (Line::Start(0), b'{') => (*line, length) = (Line::Data, 0),
-                (Line::Start(at), _) if DATA_FIELD[at] != byte => *line = Line::Other,
-                (Line::Start(_), b':') => *line = Line::Data,
-                (Line::Start(at), _) => *line = Line::Start(at + 1),
-                (Line::Data | Line::Other, _) => {
+                (EventLine::Start(0), b'{') => (*line, length) = (EventLine::Data, 0),
+                (EventLine::Start(at), _) if DATA_FIELD[at] != byte => *line = EventLine::Other,
+                (EventLine::Start(_), b':') => *line = EventLine::Data,
+                (EventLine::Start(at), _) => *line = EventLine::Start(at + 1),
+                (EventLine::Data | EventLine::Other, _) => {
                     length = memchr2(b'\r', b'\n', data).unwrap_or(data.len());
-                    if *line == Line::Data {
+                    if *line == EventLine::Data {
                         self.object.push(&data[..length], found);
                     }
                 }

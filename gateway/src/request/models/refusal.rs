@@ -18,7 +18,7 @@ const MODEL_REQUIRED: &str = "model_required";
 const MODEL_NOT_FOUND: &str = "model_not_found";
 
 #[derive(Debug)]
-pub(super) enum Refusal {
+pub(super) enum ModelRefusal {
     Name(NameError),
     /// `paths`: the other paths at which the client may use this model.
     NotFound {
@@ -39,7 +39,7 @@ pub(super) enum Refusal {
     Gateway(ErrorCode),
 }
 
-impl Refusal {
+impl ModelRefusal {
     /// Returns the name of the error in the access log.
     pub(super) fn name(&self) -> &'static str {
         match self {

@@ -6,7 +6,7 @@ use mosec_types::spec::MODELS_PATH;
 use percent_encoding::percent_decode_str;
 
 use super::name::NameError;
-use super::refusal::Refusal;
+use super::refusal::ModelRefusal;
 use crate::keys::KnownKey;
 use crate::request::{response_id, session_id};
 use crate::routing::models::Candidates;
@@ -28,14 +28,16 @@ pub(super) fn find_model(
     candidates: &Candidates,
     head: &Parts,
     key: Option<&KnownKey>,
-) -> Result<String, Refusal> {
+) -> Result<String, ModelRefusal> {
     let (path, mut routes) = (head.uri.path(), candidates.routes());
     let name_of = |route: &Route| route.model.as_deref().map(str::to_owned);
     if let Some((_, owner)) = response_id::split_path(path) {
         let own = routes
             .iter()
             .find(|route| route.first_stage == owner.stage && route.has_sticky_responses());
-        return own.and_then(|route| name_of(route)).ok_or(Refusal::ResponseLost);
+        return own
+            .and_then(|route| name_of(route))
+            .ok_or(ModelRefusal::ResponseLost);
     }
     // Without a valid key, the request may be meant for any of the routes, so an open one must not get it by default.
     routes.retain(|route| key.is_none() || route.is_open_to(key));
@@ -64,5 +66,5 @@ pub(super) fn find_model(
     found
         .filter(|route| route.is_engine() && is_other_path)
         .and_then(|route| name_of(route))
-        .ok_or(Refusal::Name(NameError::Missing))
+        .ok_or(ModelRefusal::Name(NameError::Missing))
 }

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// When data last passed between a client and an engine.
-pub(super) struct Activity {
+pub(super) struct TunnelActivity {
     last: Mutex<Instant>,
     /// Maximum time without data.
     timeout: Duration,
@@ -15,7 +15,7 @@ pub(super) struct Activity {
     counts_keep_alive: bool,
 }
 
-impl Activity {
+impl TunnelActivity {
     /// `of_route`: the timeout that the route sets for the pauses of a stream.
     pub(super) fn new(timeout: Duration, of_route: Option<Duration>) -> Arc<Self> {
         Arc::new(Self {
@@ -59,7 +59,10 @@ mod tests {
             (Some(9), ":\n\n", 9),
             (Some(9), "data: a\n\n", 12),
         ] {
-            let (start, activity) = (Instant::now(), Activity::new(seconds(60), of_route.map(seconds)));
+            let (start, activity) = (
+                Instant::now(),
+                TunnelActivity::new(seconds(60), of_route.map(seconds)),
+            );
             tokio::time::advance(seconds(3)).await;
             activity.record_response(data.as_bytes());
             activity.wait_until_silent().await;

@@ -13,15 +13,15 @@ use mosec_types::{ErrorCode, Span, SpanKind};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::activity::Activity;
-use super::forwarded::Source;
+use super::activity::TunnelActivity;
+use super::forwarded::ClientConnection;
 use super::head::for_replica;
 use super::prepare::Prepared;
 use super::queued::Tunnels;
 use super::request_body::ClientBodyReader;
 use super::{engine, repeat, worker};
 use crate::http::errors::RequestError;
-use crate::request::early_head::Waiting;
+use crate::request::early_head::WaitState;
 use crate::request::enqueue::ReceivedRequest;
 use crate::request::inbound::Inbound;
 use crate::routing::route::Route;
@@ -43,13 +43,13 @@ pub(super) async fn until_response(
     request: &Inbound,
     prepared: &Prepared,
     received: ReceivedRequest,
-    waiting: &Waiting,
+    waiting: &WaitState,
 ) -> Result<Responded, RequestError> {
-    let Inbound { head, origin, .. } = request;
+    let Inbound { head, sender, .. } = request;
     let Prepared { body, activity, .. } = prepared;
-    let source = Source {
-        peer: origin.peer,
-        earlier: shared.clients.behind_proxy(origin.peer, &head.headers),
+    let source = ClientConnection {
+        peer: sender.peer,
+        earlier: shared.clients.behind_proxy(sender.peer, &head.headers),
         scheme: shared.config.http.scheme(),
     };
     let expects_continue = head.headers.contains_key(EXPECT);
@@ -119,7 +119,7 @@ enum SendError {
 async fn send(
     tunnel: Tunnel,
     request: HttpRequest<ClientBodyReader>,
-    activity: &Arc<Activity>,
+    activity: &Arc<TunnelActivity>,
     deadline: Option<Instant>,
 ) -> Result<(Response<Incoming>, AbortOnDropHandle<()>), SendError> {
     let handshake = http1::handshake(TokioIo::new(tunnel)).await;

@@ -38,14 +38,14 @@ pub(super) async fn finish(
     mut responded: Responded,
 ) -> Reply {
     let (route, head, status) = (&guard.route, &request.head, responded.response.status());
-    let job = request.origin.job.as_ref();
+    let job = request.sender.job.as_ref();
     let shared_error = job.and_then(|_| worker_error::take_shared(&mut responded.response));
     // A worker sends MOSEC's text. Other clients need their own format, and a job needs the cause.
     if !route.is_engine()
         && let Some(code) = worker_error::take_code(&mut responded.response)
         && (ErrorFormat::of(route, &head.headers) != ErrorFormat::Text || job.is_some())
     {
-        if let Some(job) = &request.origin.job
+        if let Some(job) = &request.sender.job
             && let Some(text) = responded.response.headers().get(worker_error::EXCEPTION)
         {
             job.set_exception(&Vec::from_iter(percent_encoding::percent_decode(text.as_bytes())));

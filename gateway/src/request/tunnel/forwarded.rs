@@ -24,7 +24,7 @@ const PROXY_HEADERS: [&str; 5] = [
 ];
 
 /// The connection on which a request has arrived.
-pub(super) struct Source {
+pub(super) struct ClientConnection {
     pub(super) peer: IpAddr,
     /// If the peer is a trusted proxy: the client and the earlier proxies, as far as they can be believed.
     pub(super) earlier: Option<Vec<IpAddr>>,
@@ -32,7 +32,7 @@ pub(super) struct Source {
 }
 
 /// Keeps the headers of any peer, and adds the missing ones.
-pub(super) fn extend(headers: &mut HeaderMap, source: &Source) {
+pub(super) fn extend(headers: &mut HeaderMap, source: &ClientConnection) {
     add_scheme_and_host(headers, source);
     if let Ok(peer) = HeaderValue::try_from(source.peer.to_canonical().to_string()) {
         headers.append(X_FORWARDED_FOR, peer);
@@ -41,7 +41,7 @@ pub(super) fn extend(headers: &mut HeaderMap, source: &Source) {
 
 /// Keeps only the headers of a trusted proxy, and adds those of the gateway. `prefix`: start of the path that the engine
 /// does not get.
-pub(super) fn replace(headers: &mut HeaderMap, source: &Source, version: Version, prefix: &str) {
+pub(super) fn replace(headers: &mut HeaderMap, source: &ClientConnection, version: Version, prefix: &str) {
     if source.earlier.is_none() {
         let names = headers.keys().filter(|name| is_proxy_header(name.as_str()));
         for name in names.cloned().collect::<Vec<_>>() {
@@ -84,7 +84,7 @@ pub(super) fn replace(headers: &mut HeaderMap, source: &Source, version: Version
     append(headers, VIA, via);
 }
 
-fn add_scheme_and_host(headers: &mut HeaderMap, source: &Source) {
+fn add_scheme_and_host(headers: &mut HeaderMap, source: &ClientConnection) {
     if let Some(host) = headers.get(HOST).cloned() {
         headers.entry(X_FORWARDED_HOST).or_insert(host);
     }
@@ -146,13 +146,13 @@ fn append(headers: &mut HeaderMap, name: HeaderName, entry: &str) {
 mod tests {
     use super::*;
 
-    /// Returns the sorted lines that an engine gets. `earlier`: as in [`Source`].
+    /// Returns the sorted lines that an engine gets. `earlier`: as in [`ClientConnection`].
     fn replaced(peer: &str, earlier: Option<&[&str]>, prefix: &str, lines: &[&str]) -> Vec<String> {
         let mut headers = HeaderMap::new();
         for (name, value) in lines.iter().map(|line| line.split_once(": ").unwrap()) {
             headers.append(HeaderName::try_from(name).unwrap(), value.parse().unwrap());
         }
-        let source = Source {
+        let source = ClientConnection {
             peer: peer.parse().unwrap(),
             earlier: earlier.map(|texts| texts.iter().map(|text| text.parse().unwrap()).collect()),
             scheme: "http",

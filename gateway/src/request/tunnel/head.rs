@@ -10,7 +10,7 @@ use mosec_files::text;
 use mosec_types::ErrorCode;
 use percent_encoding::percent_decode_str;
 
-use super::forwarded::{self, Source};
+use super::forwarded::{self, ClientConnection};
 use crate::http::connection_headers::remove_connection_headers;
 use crate::http::json::{Object, to_standard};
 use crate::request::inbound::Inbound;
@@ -80,7 +80,11 @@ pub(super) fn root_redirect(head: &Parts, strip: &str) -> Option<HeaderValue> {
 /// # Errors
 ///
 /// Returns an error if the path is invalid without the route's `strip`.
-pub(super) fn for_replica(request: &Inbound, route: &Route, source: &Source) -> Result<Parts, ErrorCode> {
+pub(super) fn for_replica(
+    request: &Inbound,
+    route: &Route,
+    source: &ClientConnection,
+) -> Result<Parts, ErrorCode> {
     let client_head = &request.head;
     let uri = engine_uri(&client_head.uri, &route.strip)?;
     let mut head = Request::new(()).into_parts().0;
@@ -89,8 +93,8 @@ pub(super) fn for_replica(request: &Inbound, route: &Route, source: &Source) -> 
     head.headers = client_head.headers.clone();
     let headers = &mut head.headers;
     remove_connection_headers(headers, is_upgrade(client_head));
-    job::set_id_header(request.origin.job.as_deref(), headers);
-    if let Some(name) = request.origin.key_name(route) {
+    job::set_id_header(request.sender.job.as_deref(), headers);
+    if let Some(name) = request.sender.key_name(route) {
         let name = HeaderValue::from_str(name).ok().ok_or(ErrorCode::BadRequest)?;
         headers.insert(Fact::KEY_NAME_HEADER, name);
     }

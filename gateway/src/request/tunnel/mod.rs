@@ -31,7 +31,7 @@ use tokio::time::Instant;
 use self::engine::sticky;
 pub(super) use self::worker::websocket::refuse_handshake;
 use super::count::CountGuard;
-use super::early_head::Waiting;
+use super::early_head::WaitState;
 use super::inbound::Inbound;
 use crate::http::errors::ErrorFormat;
 use crate::http::reply::Reply;
@@ -45,7 +45,7 @@ pub(super) async fn handle(
     route: Arc<Route>,
     id: RequestId,
     request: &mut Inbound,
-    waiting: &Waiting,
+    waiting: &WaitState,
 ) -> Reply {
     if route.engine_rules().redirect_root
         && let Some(location) = head::root_redirect(&request.head, &route.strip)

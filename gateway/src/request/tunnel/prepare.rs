@@ -9,7 +9,7 @@ use mosec_dispatch::Payload;
 use mosec_types::{ErrorCode, RequestId};
 use tokio::time::Instant;
 
-use super::activity::Activity;
+use super::activity::TunnelActivity;
 use super::affinity;
 use super::request_body::ClientBody;
 use crate::http::request_body::RequestBody;
@@ -26,7 +26,7 @@ pub(super) struct Prepared {
     /// The body that passes through the connection.
     pub(super) body: ClientBody,
     pub(super) has_body: bool,
-    pub(super) activity: Arc<Activity>,
+    pub(super) activity: Arc<TunnelActivity>,
     /// Whether the request is for the Responses API, whose responses an engine may store.
     pub(super) is_stored: bool,
     /// Whether the agent names the replica in the response.
@@ -45,9 +45,9 @@ pub(super) async fn prepare(
     body: RequestBody,
     payload: Payload,
 ) -> Result<(Prepared, ReceivedRequest), ErrorCode> {
-    let is_job = request.origin.job.is_some();
+    let is_job = request.sender.job.is_some();
     let own_timeout = if is_job { None } else { route.own_timeout() };
-    let activity = Activity::new(route.max_silence, own_timeout);
+    let activity = TunnelActivity::new(route.max_silence, own_timeout);
     let body = ClientBody::new(
         body,
         activity.clone(),
@@ -83,9 +83,9 @@ async fn count_upload(
     request: &Inbound,
     body: &ClientBody,
 ) -> Result<(), ErrorCode> {
-    let Inbound { head, origin, .. } = request;
+    let Inbound { head, sender, .. } = request;
     let expects_continue = head.headers.contains_key(EXPECT);
-    let admit_upload = || shared.clients.admit_upload(origin.peer, &head.headers);
+    let admit_upload = || shared.clients.admit_upload(sender.peer, &head.headers);
     let result = body.count_upload(expects_continue, admit_upload).await;
     if let Err(code) = result {
         route.metrics.count_rejection(code);

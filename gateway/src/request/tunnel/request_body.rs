@@ -15,7 +15,7 @@ use mosec_types::ErrorCode;
 use parking_lot::Mutex;
 use tokio::time::Sleep;
 
-use super::activity::Activity;
+use super::activity::TunnelActivity;
 use crate::http::request_body::{DISCARD_TIMEOUT, RequestBody};
 use crate::http::response_body::BodyError;
 use crate::limits::body_memory::{BodyMemory, MemoryPermit};
@@ -33,7 +33,7 @@ struct ClientBodyState {
     has_arrived: bool,
     /// Set while the body counts as an upload of its client.
     upload: Option<UploadPermit>,
-    activity: Arc<Activity>,
+    activity: Arc<TunnelActivity>,
     kept: Vec<Bytes>,
     /// Trailers that arrived while the request waited for an engine.
     trailers: Option<HeaderMap>,
@@ -52,7 +52,7 @@ struct ClientBodyState {
 impl ClientBody {
     pub(super) fn new(
         body: RequestBody,
-        activity: Arc<Activity>,
+        activity: Arc<TunnelActivity>,
         memory: BodyMemory,
         max_kept_bytes: usize,
         idle_timeout: Duration,

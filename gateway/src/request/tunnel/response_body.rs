@@ -12,7 +12,7 @@ use mosec_types::ErrorCode;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-use super::activity::Activity;
+use super::activity::TunnelActivity;
 use super::exchange::Exchange;
 use crate::http::response_body::BodyError;
 use crate::http::stall::ReadProgress;
@@ -25,7 +25,7 @@ pub(super) struct TunnelBody {
     incoming: Incoming,
     /// Sends the request and receives the response.
     connection: AbortOnDropHandle<()>,
-    activity: Arc<Activity>,
+    activity: Arc<TunnelActivity>,
     silence: BoxFuture<'static, ()>,
     /// `None` if the kernel detects clients that do not read.
     progress: Option<Arc<ReadProgress>>,
@@ -53,7 +53,7 @@ impl TunnelBody {
     pub(super) fn new(
         incoming: Incoming,
         connection: AbortOnDropHandle<()>,
-        activity: Arc<Activity>,
+        activity: Arc<TunnelActivity>,
         exchange: Exchange,
     ) -> Self {
         Self {

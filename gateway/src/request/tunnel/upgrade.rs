@@ -7,7 +7,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
 
-use super::activity::Activity;
+use super::activity::TunnelActivity;
 use super::exchange::Exchange;
 use crate::http::response_body::BodyError;
 
@@ -17,7 +17,7 @@ pub(super) const BUFFER_BYTES: usize = 16 * 1024;
 pub(super) async fn connect_upgraded(
     client: OnUpgrade,
     engine: OnUpgrade,
-    activity: &Arc<Activity>,
+    activity: &Arc<TunnelActivity>,
     exchange: &mut Exchange,
 ) -> Result<(), BodyError> {
     let (client, engine) = tokio::try_join!(client, engine)?;

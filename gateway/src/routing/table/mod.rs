@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use hyper::header::{HeaderName, HeaderValue};
-use mosec_types::spec::protocol::Call;
+use mosec_types::spec::protocol::InferenceCall;
 use mosec_types::spec::{MODELS_PATH, contains_path};
 use mosec_types::topology::{Deployment, Phase};
 use mosec_types::{PipelineSpec, StageKey, Topology};
@@ -18,7 +18,7 @@ use super::models::{Candidates, ModelTable, engine_gets};
 use super::route::{Route, routes_of};
 use super::tensors::TensorRoutes;
 use super::weighted::{PathRoutes, WeightedRoute};
-use crate::metrics::revision::{Families, MetricsByRevision, OwnedMetrics};
+use crate::metrics::revision::{MetricsByRevision, OwnedMetrics, RevisionFamilies};
 
 /// All routes of a topology.
 #[derive(Default)]
@@ -40,7 +40,7 @@ pub(crate) struct RouteTable {
 impl RouteTable {
     /// Creates the routes of all deployments that accept requests. If two pipelines have the same path, the
     /// older deployment gets it. `previous`: the routes of the previous topology.
-    pub(crate) fn new(topology: &Topology, previous: &Self, families: &Arc<Families>) -> Self {
+    pub(crate) fn new(topology: &Topology, previous: &Self, families: &Arc<RevisionFamilies>) -> Self {
         let revisions = OwnedMetrics::of_topology(topology, &previous.revisions, families);
         let accepts_requests = |deployment: &&Deployment| deployment.phase.accepts_requests();
         let mut deployments: Vec<_> = topology.deployments.iter().filter(accepts_requests).collect();
@@ -122,7 +122,7 @@ impl RouteTable {
         let routes = self.paths.get(path).or_else(|| {
             if let Some(target) = self.tensors.owned(path) {
                 let routes = self.tensors.find(target.name, target.version).ok();
-                return routes.filter(|_| target.call != Call::Ready);
+                return routes.filter(|_| target.call != InferenceCall::Ready);
             }
             let decoded = decode_path(path);
             // As in MOSEC, `/%69nference` is not `/inference`. Engines decode paths, so theirs match in any encoding.

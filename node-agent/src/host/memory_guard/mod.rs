@@ -18,7 +18,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::sync::watch;
 
 use self::container::Container;
-pub(crate) use self::policy::Rank;
+pub(crate) use self::policy::KillOrder;
 use self::policy::{MAX_INTERVAL, MIN_INTERVAL, Memory, ProcessSize, Trend, WorkerSize};
 use super::usage::private_bytes;
 
@@ -42,7 +42,7 @@ pub(crate) struct GuardedWorker {
     /// Its size before it has run code of its own. A fork has that of its template.
     inherited_bytes: u64,
     kill_reason: OnceLock<String>,
-    rank: Mutex<Rank>,
+    rank: Mutex<KillOrder>,
 }
 
 impl MemoryGuard {
@@ -71,7 +71,7 @@ impl MemoryGuard {
             family,
             inherited_bytes: private_bytes(pid),
             kill_reason: OnceLock::new(),
-            rank: Mutex::new(Rank::Worker),
+            rank: Mutex::new(KillOrder::Worker),
         });
         let mut workers = self.workers.lock();
         workers.retain(|other| other.strong_count() > 0);
@@ -145,7 +145,7 @@ impl MemoryGuard {
 }
 
 impl GuardedWorker {
-    pub(crate) fn set_rank(&self, rank: Rank) {
+    pub(crate) fn set_rank(&self, rank: KillOrder) {
         *self.rank.lock() = rank;
     }
 

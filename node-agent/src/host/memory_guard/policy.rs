@@ -42,12 +42,12 @@ pub(super) struct WorkerSize {
     pub(super) bytes: u64,
     /// A few seconds ago.
     pub(super) earlier_bytes: u64,
-    pub(super) rank: Rank,
+    pub(super) rank: KillOrder,
 }
 
 impl WorkerSize {
     /// `inherited`: the bytes that the worker got from its template. `earlier`: the sum of all bytes a few seconds ago, or 0.
-    pub(super) fn of(processes: &[ProcessSize], inherited: u64, earlier: u64, rank: Rank) -> Self {
+    pub(super) fn of(processes: &[ProcessSize], inherited: u64, earlier: u64, rank: KillOrder) -> Self {
         let sizes = || processes.iter().map(|process| process.bytes);
         let unshared = processes
             .iter()
@@ -67,7 +67,7 @@ impl WorkerSize {
 
 /// Processes of a later rank end first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Rank {
+pub(crate) enum KillOrder {
     /// Its forks would keep its memory.
     TemplateWithForks,
     Worker,
@@ -165,9 +165,9 @@ mod tests {
     #[test]
     fn an_unused_template_ends_first_and_one_with_forks_last() {
         let mut processes = vec![
-            (Rank::TemplateWithForks, 900),
-            (Rank::Worker, 10),
-            (Rank::UnusedTemplate, 1),
+            (KillOrder::TemplateWithForks, 900),
+            (KillOrder::Worker, 10),
+            (KillOrder::UnusedTemplate, 1),
         ];
         while !processes.is_empty() {
             let sizes = processes.iter().map(|&(rank, mib)| {
@@ -202,7 +202,7 @@ mod tests {
                 unshared_bytes,
             };
             let processes = Vec::from_iter(processes.iter().map(size));
-            let found = WorkerSize::of(&processes, inherited, earlier, Rank::Worker);
+            let found = WorkerSize::of(&processes, inherited, earlier, KillOrder::Worker);
             assert_eq!((found.bytes, found.earlier_bytes), expected, "{case}");
         }
     }
@@ -213,7 +213,7 @@ mod tests {
             let sizes = sizes.iter().map(|(earlier, now)| WorkerSize {
                 bytes: now << 20,
                 earlier_bytes: earlier << 20,
-                rank: Rank::Worker,
+                rank: KillOrder::Worker,
             });
             pick_victim(sizes.enumerate()).map(|(index, _)| index)
         };

@@ -10,7 +10,7 @@ use mosec_types::{PipelineName, ReplicaId, RequestId, StageKey};
 use super::line::LogLine;
 
 /// Identifies a replica on this node.
-pub(crate) type ReplicaKey = (StageKey, ReplicaId);
+pub(crate) type LogKey = (StageKey, ReplicaId);
 
 /// Memory of a line in addition to its text. It counts against the limits, so that empty lines are limited, too.
 const LINE_OVERHEAD: usize = size_of::<LogLine>();
@@ -52,7 +52,7 @@ impl Default for LogLimits {
 #[derive(Debug)]
 pub(crate) struct LogStore {
     limits: LogLimits,
-    logs: BTreeMap<ReplicaKey, StoredLog>,
+    logs: BTreeMap<LogKey, StoredLog>,
     bytes: usize,
     /// Number of the first line of each new log. It is at least the `next` of each log that was removed. If a replica
     /// returns, its new lines therefore have higher numbers than the removed ones, and no reader confuses them.
@@ -109,7 +109,7 @@ impl LogStore {
     }
 
     /// Opens the log of a replica. If the store still has an earlier log of the replica, that log continues.
-    pub(crate) fn open(&mut self, replica: ReplicaKey, pipeline: &PipelineName, stage: &str) {
+    pub(crate) fn open(&mut self, replica: LogKey, pipeline: &PipelineName, stage: &str) {
         let begin = self.first_number;
         let log = self.logs.entry(replica).or_insert_with(|| StoredLog {
             pipeline: pipeline.clone(),
@@ -124,7 +124,7 @@ impl LogStore {
     }
 
     /// Adds a line, and removes others if a limit is exceeded. Does nothing if the log has been removed.
-    pub(crate) fn push(&mut self, replica: ReplicaKey, line: LogLine) {
+    pub(crate) fn push(&mut self, replica: LogKey, line: LogLine) {
         let Some(log) = self.logs.get_mut(&replica) else {
             return;
         };
@@ -142,7 +142,7 @@ impl LogStore {
     }
 
     /// Marks the replica as ended. Its log is kept for a limited time.
-    pub(crate) fn close(&mut self, replica: ReplicaKey, now: Instant) {
+    pub(crate) fn close(&mut self, replica: LogKey, now: Instant) {
         if let Some(log) = self.logs.get_mut(&replica) {
             log.ended = Some(now);
         }
@@ -204,13 +204,13 @@ pub(crate) struct LogReader {
     /// Older lines are skipped until the reader has caught up.
     since_unix_ms: u64,
     /// Number of the next line of each log that the reader knows.
-    next: BTreeMap<ReplicaKey, u64>,
+    next: BTreeMap<LogKey, u64>,
     /// Whether the reader has received all lines at least once. If so, logs that it does not know are new, and the
     /// reader gets all of their lines, whatever their number and age.
     caught_up: bool,
     /// The log that was read last. The next read starts with the one after it, so that one worker with many lines does not
     /// delay the others.
-    last_read: Option<ReplicaKey>,
+    last_read: Option<LogKey>,
 }
 
 impl LogReader {
@@ -218,7 +218,7 @@ impl LogReader {
     /// all lines by then.
     pub(crate) fn new(
         query: proto::LogsQuery,
-        seen: BTreeMap<ReplicaKey, u64>,
+        seen: BTreeMap<LogKey, u64>,
         caught_up: bool,
         now_unix_ms: u64,
     ) -> Self {
@@ -238,7 +238,7 @@ impl LogReader {
     }
 
     /// Returns whether the query selects this log.
-    fn selects(&self, (stage, replica): ReplicaKey, log: &StoredLog) -> bool {
+    fn selects(&self, (stage, replica): LogKey, log: &StoredLog) -> bool {
         let query = &self.query;
         (query.pipeline.is_empty() || log.pipeline.as_str() == query.pipeline)
             && query.revision.is_none_or(|revision| revision == stage.revision.0)

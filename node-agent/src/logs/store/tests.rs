@@ -5,7 +5,7 @@ use super::*;
 
 const NOW: u64 = 1_000_000;
 
-fn replica(revision: u64, id: u32) -> ReplicaKey {
+fn replica(revision: u64, id: u32) -> LogKey {
     (crate::tests::key(revision, 0), ReplicaId(id))
 }
 
@@ -279,7 +279,7 @@ proptest! {
         };
         let mut store = LogStore::new(limits);
         let mut reader = reader(query(100));
-        let mut positions: BTreeMap<ReplicaKey, u64> = BTreeMap::new();
+        let mut positions: BTreeMap<LogKey, u64> = BTreeMap::new();
         let start = Instant::now();
         for (second, (id, length, step)) in steps.into_iter().enumerate() {
             let (key, now) = (replica(1, id), start + Duration::from_secs(second as u64));

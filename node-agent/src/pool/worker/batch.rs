@@ -20,7 +20,7 @@ use crate::pool::worker::Worker;
 /// Shorter times are those of a request that has found a free worker. They get no span of their own.
 const MIN_WAIT: Duration = Duration::from_micros(100);
 
-/// A [`mosec_dispatch::Part`] on the clock of this node.
+/// A [`mosec_dispatch::PartialBatch`] on the clock of this node.
 #[derive(Clone, Copy)]
 pub(crate) struct HeldPart {
     pub(crate) due: Instant,
@@ -61,9 +61,9 @@ impl Queued for QueuedRequest {
 impl QueuedRequest {
     /// Returns `None` unless this is the repeat of a job.
     pub(crate) fn repeat(&self) -> Option<Repeat> {
-        self.request.origin.is_repeat.then_some(Repeat {
+        self.request.class.is_repeat.then_some(Repeat {
             job: self.request.id,
-            is_likely_bad: self.request.origin.is_likely_bad,
+            is_likely_bad: self.request.class.is_likely_bad,
         })
     }
 

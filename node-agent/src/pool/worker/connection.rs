@@ -85,7 +85,7 @@ impl Worker {
             self.adapt_concurrency(&pool, &response, started);
         }
         // The WebSockets that end first are not like those that use the places.
-        if !pool.has_websockets() && pool.record_pace(started.elapsed(), queued.owner.link_time(), 0) {
+        if !pool.has_websockets() && pool.record_batch_time(started.elapsed(), queued.owner.link_time(), 0) {
             pool.publish_window();
         }
         if failure.is_none() {

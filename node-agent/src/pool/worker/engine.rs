@@ -23,8 +23,8 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::oneshot;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::engine_activity::Activity;
-use super::listen_queue::{ListenQueue, Ticket};
+use super::engine_activity::EngineActivity;
+use super::listen_queue::{ListenQueue, ListenTicket};
 use super::response_ends::ResponseEnds;
 
 /// Pause before another attempt to connect. An engine may not accept all connections at once if many requests arrive
@@ -39,7 +39,7 @@ pub(crate) struct Engine {
     /// Maximum number of requests at the same time.
     pub(crate) max_concurrency: u32,
     /// `None` if no health check depends on the connections.
-    pub(crate) activity: Option<Activity>,
+    pub(crate) activity: Option<EngineActivity>,
 }
 
 /// The address on which an engine listens.
@@ -135,7 +135,7 @@ impl Engine {
         Ok(send_request(tunnel, request.body(Full::default())?).await?)
     }
 
-    async fn try_connect(&self) -> io::Result<(Tunnel, Option<Ticket>)> {
+    async fn try_connect(&self) -> io::Result<(Tunnel, Option<ListenTicket>)> {
         if self.address.text.starts_with('/') {
             if is_portable() {
                 let (stream, ticket) = Box::pin(self.address.queue.connect(&self.address.text)).await?;
@@ -164,8 +164,8 @@ pub(crate) async fn send_request(
 /// A connection to an engine.
 struct EngineConnection {
     stream: Tunnel,
-    ticket: Option<Ticket>,
-    activity: Option<Activity>,
+    ticket: Option<ListenTicket>,
+    activity: Option<EngineActivity>,
     ends: ResponseEnds,
     on_drop: Option<oneshot::Sender<ResponseEnds>>,
 }

@@ -16,9 +16,9 @@ const MAX_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whether an engine has sent data to a client since the last report.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Activity(Arc<AtomicBool>);
+pub(crate) struct EngineActivity(Arc<AtomicBool>);
 
-impl Activity {
+impl EngineActivity {
     pub(crate) fn record(&self) {
         self.0.store(true, Ordering::Relaxed);
     }

@@ -21,11 +21,11 @@ pub(super) struct ListenQueue {
 
 /// The place of a connection in the queue.
 #[derive(Debug)]
-pub(super) struct Ticket(Arc<AtomicU64>, u64);
+pub(super) struct ListenTicket(Arc<AtomicU64>, u64);
 
 impl ListenQueue {
     /// Connects to `path`. Like Linux, fails with `WouldBlock` if the queue may be full.
-    pub(super) async fn connect(&self, path: &str) -> io::Result<(UnixStream, Ticket)> {
+    pub(super) async fn connect(&self, path: &str) -> io::Result<(UnixStream, ListenTicket)> {
         let mut newest = self.newest.lock().await;
         let refusal = match self.left.load(Relaxed) < *newest {
             true => ErrorKind::WouldBlock,
@@ -40,11 +40,11 @@ impl ListenQueue {
             })?;
         mosec_os::imitate_small_buffer(&stream)?;
         *newest += 1;
-        Ok((stream, Ticket(self.left.clone(), *newest)))
+        Ok((stream, ListenTicket(self.left.clone(), *newest)))
     }
 }
 
-impl Ticket {
+impl ListenTicket {
     /// Records that the server has used or closed the connection.
     pub(super) fn leave(&self) {
         self.0.fetch_max(self.1, Relaxed);

@@ -87,12 +87,12 @@ pub(crate) struct Worker {
     depth: AtomicU32,
     /// When the running batch becomes slow, as a value of [`now_micros`]. [`u64::MAX`] without a batch.
     slow_at: AtomicU64,
-    state: Mutex<State>,
+    state: Mutex<WorkerBatches>,
     /// Notified when [`Worker::watch_batches`] waits, but has something to check.
     needs_check: Notify,
 }
 
-struct State {
+struct WorkerBatches {
     next_number: u64,
     /// The batches in the ring, oldest first. The worker starts them in this order.
     batches: VecDeque<WorkerBatch>,
@@ -134,7 +134,7 @@ impl Worker {
             batches_aside: AtomicU32::new(0),
             depth: AtomicU32::new(credit::depth(None)),
             slow_at: AtomicU64::new(u64::MAX),
-            state: Mutex::new(State {
+            state: Mutex::new(WorkerBatches {
                 next_number: 0,
                 batches: VecDeque::new(),
                 turn_items: 0,
@@ -352,7 +352,7 @@ impl Worker {
     }
 
     /// Records that a turn has started at this value of [`now_micros`], if there is a batch.
-    fn start_running(&self, state: &mut State, since_micros: u64) {
+    fn start_running(&self, state: &mut WorkerBatches, since_micros: u64) {
         state.begin_unreported_turn();
         state.running = (!state.batches.is_empty()).then(|| RunningBatch {
             since_micros,

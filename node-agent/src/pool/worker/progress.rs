@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mosec_dispatch::job::Progress;
+use mosec_dispatch::job::JobProgress;
 use tokio::time::Instant;
 
 use super::Worker;
@@ -19,7 +19,7 @@ impl Worker {
                 && !std::mem::replace(&mut batch.turns.is_start_reported, true)
             {
                 for queued in batch.requests.iter().flatten() {
-                    queued.request.report_progress(Progress::STARTED);
+                    queued.request.report_progress(JobProgress::STARTED);
                 }
             }
         }
@@ -32,7 +32,7 @@ impl Worker {
         if let Some(queued) = requests.find(|queued| queued.request.id.0 == request) {
             queued
                 .request
-                .report_progress(Progress::from_thousandths(thousandths));
+                .report_progress(JobProgress::from_thousandths(thousandths));
         }
     }
 }

@@ -64,7 +64,7 @@ impl Worker {
             .iter()
             .filter(|batch| self.has_connections() || batch.turns.is_running());
         let requests = running.flat_map(|batch| batch.requests.iter().flatten());
-        requests.filter(|queued| queued.request.origin.is_job).count()
+        requests.filter(|queued| queued.request.class.is_job).count()
     }
 
     /// Returns the number of requests that wait in the ring, and the time that unfinished ones have used.

@@ -10,7 +10,7 @@ use mosec_types::ErrorCode;
 use tokio::time::Instant;
 
 use super::batch::QueuedRequest;
-use super::{State, Worker, deadline_micros};
+use super::{Worker, WorkerBatches, deadline_micros};
 use crate::pool::Pool;
 
 /// Minimum size of the memory that a worker receives with a batch for its responses.
@@ -147,7 +147,7 @@ impl Worker {
     /// Records the end of a batch. `results`: its last results. Returns whether the window has changed.
     fn record_end(
         &self,
-        state: &mut State,
+        state: &mut WorkerBatches,
         pool: &Pool,
         results: &[(QueuedRequest, ResponseItem)],
         worker_time: Duration,
@@ -171,12 +171,12 @@ impl Worker {
             state.batch_time.observe(worker_time);
         }
         self.start_running(state, now_micros());
-        let has_new_pace = results.first().filter(|_| has_run).is_some_and(|(first, _)| {
+        let has_new_window = results.first().filter(|_| has_run).is_some_and(|(first, _)| {
             let bytes = results.iter().map(|(queued, _)| queued.request.payload.len());
-            pool.record_pace(worker_time, first.owner.link_time(), bytes.sum())
+            pool.record_batch_time(worker_time, first.owner.link_time(), bytes.sum())
         });
         let depth = credit::depth(state.batch_time.mean());
-        self.depth.swap(depth, Ordering::Relaxed) != depth || has_new_pace
+        self.depth.swap(depth, Ordering::Relaxed) != depth || has_new_window
     }
 }
 

@@ -144,7 +144,7 @@ impl Pool {
 
 fn mark_repeat(request: &Request, result_kind: ResultKind) -> ResultKind {
     match result_kind {
-        ResultKind::Failure(_) if request.origin.is_repeat => ResultKind::FailedRepeat(request.id),
+        ResultKind::Failure(_) if request.class.is_repeat => ResultKind::FailedRepeat(request.id),
         _ => result_kind,
     }
 }

@@ -10,7 +10,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::batch::{BatchPlace, QueuedRequest};
-use super::{State, Worker};
+use super::{Worker, WorkerBatches};
 use crate::pool::Pool;
 
 /// The worker looks at each of its requests between two groups, which should take well below a millisecond.
@@ -54,7 +54,7 @@ impl OpenLimits {
     }
 }
 
-impl State {
+impl WorkerBatches {
     /// Gives the turn to the oldest batch, unless the worker has started it and therefore reports its turns.
     pub(super) fn begin_unreported_turn(&mut self) {
         if let Some(oldest) = self.batches.front_mut().filter(|batch| !batch.turns.has_started) {
@@ -97,17 +97,17 @@ impl Worker {
     }
 
     /// Takes back the oldest batch that has waited behind lists without a call of `forward`. The process skips it.
-    /// `patience`: as in [`Self::is_stuck`].
+    /// `grace_period`: as in [`Self::is_stuck`].
     pub(crate) fn take_waiting_list(
         &self,
-        patience: Duration,
+        grace_period: Duration,
         now: Instant,
     ) -> Option<(Vec<QueuedRequest>, Arc<BatchPlace>)> {
         let mut state = self.state.lock();
         let batch = state.batches.iter_mut().find(|batch| {
             batch.turns.is_only_decoded
                 && !batch.turns.is_running()
-                && batch.sent + MIN_WAIT_BEFORE_MOVE.max(patience) <= now
+                && batch.sent + MIN_WAIT_BEFORE_MOVE.max(grace_period) <= now
         })?;
         batch.turns.is_only_decoded = false;
         let cancelled: Vec<_> = batch.item_ids().collect();

@@ -9,7 +9,7 @@ use mosec_shm_ring::now_micros;
 use tokio::time::Instant;
 
 use super::batch::{BatchPlace, QueuedRequest};
-use super::{State, Worker};
+use super::{Worker, WorkerBatches};
 use crate::pool::Pool;
 
 /// Interval of the checks for cancelled requests that a worker has. This is short enough to save most of a long `forward`,
@@ -64,10 +64,13 @@ impl Worker {
     }
 
     /// Returns whether the running batch takes so much longer than usual that no request should wait for the worker.
-    /// `patience`: a time for which they wait in any case, because the worker may load a model.
-    pub(crate) fn is_stuck(&self, now_micros: u64, patience: Duration) -> bool {
+    /// `grace_period`: a time for which they wait in any case, because the worker may load a model.
+    pub(crate) fn is_stuck(&self, now_micros: u64, grace_period: Duration) -> bool {
         let state = self.state.lock();
-        state.is_stuck(now_micros) && state.running.is_some_and(|it| it.runs_for(now_micros) > patience)
+        state.is_stuck(now_micros)
+            && state
+                .running
+                .is_some_and(|it| it.runs_for(now_micros) > grace_period)
     }
 
     /// If the worker is stuck, closes it for further batches until the running one is finished. Returns false if it is not
@@ -97,7 +100,7 @@ impl Worker {
     }
 }
 
-impl State {
+impl WorkerBatches {
     fn is_stuck(&self, now_micros: u64) -> bool {
         let stuck_after = credit::slow_after(self.batch_time.mean()).max(MIN_STUCK_TIME);
         let running = self.running;

@@ -12,7 +12,7 @@ use super::{Run, next_event};
 use crate::logs::LogCapture;
 use crate::pool::replicas::ReplacementPermit;
 use crate::pool::worker::engine::{Address, Engine};
-use crate::pool::worker::engine_activity::Activity;
+use crate::pool::worker::engine_activity::EngineActivity;
 use crate::supervisor::engine_metrics::publish_metrics;
 use crate::supervisor::exit::Exit;
 use crate::supervisor::process::Process;
@@ -137,7 +137,7 @@ impl Replica {
             process.mask.clone(),
         );
         // Only responses to clients count as activity, and not those with metrics.
-        let activity = engine.activity.insert(Activity::default()).clone();
+        let activity = engine.activity.insert(EngineActivity::default()).clone();
         let report = activity.report(process.socket_dir().to_owned(), self.stage.timeout);
         Some([tokio::spawn(publish), tokio::spawn(report)].map(AbortOnDropHandle::new))
     }

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::serve::TemplateProcess;
-use super::socket::Message;
+use super::socket::TemplateMessage;
 use crate::logs::LogCapture;
 use crate::supervisor::fork::check_support;
 use crate::supervisor::inputs::Inputs;
@@ -32,7 +32,7 @@ pub(super) enum LoadError {
 
 /// The state of a template that loads.
 #[derive(Clone, Default)]
-pub(super) struct Progress {
+pub(super) struct LoadState {
     /// `None` while it waits for its turn.
     pub(super) pid: Option<u32>,
     pub(super) last_line: String,
@@ -44,7 +44,7 @@ pub(super) struct Progress {
 pub(super) async fn load(
     replica: &Replica,
     inputs: Arc<Inputs>,
-    progress: &watch::Sender<Progress>,
+    progress: &watch::Sender<LoadState>,
 ) -> Result<(TemplateProcess, Vec<PathBuf>), LoadError> {
     check_support().map_err(LoadError::Refused)?;
     let failed = |error: anyhow::Error| LoadError::Failed(format!("{error:#}"));
@@ -66,9 +66,9 @@ pub(super) async fn load(
                 // A report may be followed by the end of the process.
                 biased;
                 message = template.socket.receive() => match message {
-                    Ok(Message::Ready { directories }) => return Ok(directories),
-                    Ok(Message::Refused { reason }) => return Err(LoadError::Refused(reason)),
-                    Ok(Message::Failed { traceback }) => return Err(LoadError::Crashed(traceback)),
+                    Ok(TemplateMessage::Ready { directories }) => return Ok(directories),
+                    Ok(TemplateMessage::Refused { reason }) => return Err(LoadError::Refused(reason)),
+                    Ok(TemplateMessage::Failed { traceback }) => return Err(LoadError::Crashed(traceback)),
                     _ => match timeout(STOP_TIMEOUT, template.process.wait()).await {
                         Ok(exit) => break exit,
                         Err(_) => return Err(LoadError::Crashed("the template has sent no valid report".into())),
@@ -78,7 +78,7 @@ pub(super) async fn load(
                 _ = report_due.tick() => {
                     permit.take_if(|_| started_at.elapsed() >= MAX_PERMIT_TIME);
                     let last_line = template.capture.as_ref().map(LogCapture::last_line).unwrap_or_default();
-                    progress.send_replace(Progress { pid, last_line });
+                    progress.send_replace(LoadState { pid, last_line });
                 }
             }
         };

@@ -14,6 +14,6 @@ mod socket;
 pub(super) mod stall;
 mod suspicion;
 
-pub(super) use self::origin::Origin;
+pub(super) use self::origin::ProcessSource;
 pub(crate) use self::registry::Templates;
 pub(super) use self::suspicion::FirstCall;

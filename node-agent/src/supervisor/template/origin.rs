@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mosec_types::StartPhase;
 
-use super::load::{LoadError, Progress};
+use super::load::{LoadError, LoadState};
 use super::registry::Templates;
 use crate::supervisor::fork::Template;
 use crate::supervisor::inputs::Inputs;
@@ -13,7 +13,7 @@ use crate::supervisor::replica::Replica;
 use crate::supervisor::run_end::{RunEnd, Suspicion};
 
 /// Where a process comes from.
-pub(in crate::supervisor) struct Origin {
+pub(in crate::supervisor) struct ProcessSource {
     pub(in crate::supervisor) inputs: Arc<Inputs>,
     /// `None` for a new interpreter.
     pub(in crate::supervisor) template: Option<Arc<Template>>,
@@ -28,8 +28,8 @@ impl Replica {
         templates: &Arc<Templates>,
         report: &StartReport<'_>,
         may_fork: bool,
-    ) -> Result<Origin, RunEnd> {
-        let fork_of = |template: Arc<Template>, is_reused| Origin {
+    ) -> Result<ProcessSource, RunEnd> {
+        let fork_of = |template: Arc<Template>, is_reused| ProcessSource {
             inputs: template.inputs.clone(),
             template: Some(template),
             is_reused,
@@ -51,7 +51,7 @@ impl Replica {
                 }
             }
         }
-        Ok(Origin {
+        Ok(ProcessSource {
             inputs,
             template: None,
             is_reused: false,
@@ -71,7 +71,7 @@ impl Replica {
             if let Ok(result) = tokio::time::timeout(INTERVAL, &mut loading).await {
                 return result;
             }
-            let Progress { pid, last_line } = progress.borrow().clone();
+            let LoadState { pid, last_line } = progress.borrow().clone();
             if std::mem::replace(&mut shown, pid) != pid {
                 self.update(|status| status.pid = pid);
             }

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
 use super::eviction::{self, Unused};
-use super::load::{LoadError, Progress, load};
+use super::load::{LoadError, LoadState, load};
 use crate::config::Config;
 use crate::supervisor::fork::Template;
 use crate::supervisor::inputs::Inputs;
@@ -31,14 +31,14 @@ type Loading = BoxFuture<'static, Result<Arc<Template>, LoadError>>;
 
 /// The templates of a node.
 pub(crate) struct Templates {
-    entries: Mutex<BTreeMap<StageKey, Entry>>,
+    entries: Mutex<BTreeMap<StageKey, TemplateEntry>>,
     tasks: TaskTracker,
     status: watch::Sender<Vec<TemplateStatus>>,
 }
 
 #[derive(Default)]
-struct Entry {
-    state: State,
+struct TemplateEntry {
+    state: TemplateState,
     /// `None` while the stage has a replica on this node.
     unused_since: Option<Instant>,
     /// Duration of the last refusal after a failure.
@@ -46,10 +46,10 @@ struct Entry {
 }
 
 #[derive(Default)]
-enum State {
+enum TemplateState {
     #[default]
     Absent,
-    Loading(WeakShared<Loading>, watch::Receiver<Progress>),
+    Loading(WeakShared<Loading>, watch::Receiver<LoadState>),
     Ready(Arc<Template>),
     /// Has the reason, and the time from which a start may try a new template.
     Refused(String, Option<Instant>),
@@ -76,27 +76,29 @@ impl Templates {
         self: &Arc<Self>,
         replica: &Replica,
         inputs: &Arc<Inputs>,
-    ) -> (Shared<Loading>, watch::Receiver<Progress>) {
+    ) -> (Shared<Loading>, watch::Receiver<LoadState>) {
         let mut entries = self.entries.lock();
         let state = &mut entries.entry(replica.pool.stage).or_default().state;
-        if let State::Loading(work, progress) = state
+        if let TemplateState::Loading(work, progress) = state
             && let Some(work) = work.upgrade()
         {
             return (work, progress.clone());
         }
-        let (sender, progress) = watch::channel(Progress::default());
+        let (sender, progress) = watch::channel(LoadState::default());
         let work = match state {
-            State::Ready(template) if !template.has_ended() => ready(Ok(template.clone())).boxed().shared(),
-            State::Refused(reason, until) if until.is_none_or(|until| Instant::now() < until) => {
+            TemplateState::Ready(template) if !template.has_ended() => {
+                ready(Ok(template.clone())).boxed().shared()
+            }
+            TemplateState::Refused(reason, until) if until.is_none_or(|until| Instant::now() < until) => {
                 ready(Err(LoadError::Refused(reason.clone()))).boxed().shared()
             }
             _ => {
                 let work = load_and_record(self.clone(), replica.clone(), inputs.clone(), sender)
                     .boxed()
                     .shared();
-                *state = work
-                    .downgrade()
-                    .map_or(State::Absent, |work| State::Loading(work, progress.clone()));
+                *state = work.downgrade().map_or(TemplateState::Absent, |work| {
+                    TemplateState::Loading(work, progress.clone())
+                });
                 work
             }
         };
@@ -118,7 +120,7 @@ impl Templates {
     fn refuse(&self, replica: &Replica, reason: &str, until: Option<Instant>) {
         let reason: String = reason.replace('\n', " ").chars().take(MAX_REASON_CHARS).collect();
         let (pipeline, stage, name) = (&replica.pool.spec.name, replica.pool.stage, &replica.stage.name);
-        if self.set_state(stage, State::Refused(reason.clone(), until)) {
+        if self.set_state(stage, TemplateState::Refused(reason.clone(), until)) {
             tracing::warn!(%pipeline, %stage, name, reason, "the stage starts without `preload`");
             replica.add_message(&format!("the stage starts without `preload`: {reason}"));
         }
@@ -150,8 +152,8 @@ impl Templates {
     fn remove_ended(&self) {
         self.change(|entries| {
             for entry in entries.values_mut() {
-                if matches!(&entry.state, State::Ready(template) if template.has_ended()) {
-                    entry.state = State::Absent;
+                if matches!(&entry.state, TemplateState::Ready(template) if template.has_ended()) {
+                    entry.state = TemplateState::Absent;
                 }
             }
         });
@@ -165,10 +167,10 @@ impl Templates {
     }
 
     /// Returns false if the template is refused. Only [`Templates::load`] ends that state.
-    fn set_state(&self, key: StageKey, state: State) -> bool {
+    fn set_state(&self, key: StageKey, state: TemplateState) -> bool {
         self.change(|entries| {
             let entry = entries.entry(key).or_default();
-            let may_change = !matches!(entry.state, State::Refused(..));
+            let may_change = !matches!(entry.state, TemplateState::Refused(..));
             if may_change {
                 entry.state = state;
             }
@@ -176,7 +178,7 @@ impl Templates {
         })
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<StageKey, Entry>) -> T) -> T {
+    fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<StageKey, TemplateEntry>) -> T) -> T {
         let mut entries = self.entries.lock();
         let result = change(&mut entries);
         let status = entries.iter().filter_map(|(&key, entry)| entry.status(key));
@@ -185,10 +187,10 @@ impl Templates {
     }
 }
 
-impl Entry {
+impl TemplateEntry {
     /// The failures of several replicas with the same template count once.
     fn next_pause(&mut self) -> Duration {
-        if !matches!(self.state, State::Refused(..)) {
+        if !matches!(self.state, TemplateState::Refused(..)) {
             self.pause = (self.pause * PAUSE_FACTOR).clamp(FIRST_PAUSE, MAX_PAUSE);
         }
         self.pause
@@ -196,14 +198,14 @@ impl Entry {
 
     fn template(&self) -> Option<&Arc<Template>> {
         match &self.state {
-            State::Ready(template) if !template.has_ended() => Some(template),
+            TemplateState::Ready(template) if !template.has_ended() => Some(template),
             _ => None,
         }
     }
 
     fn status(&self, key: StageKey) -> Option<TemplateStatus> {
         let (template, refusal) = match &self.state {
-            State::Refused(reason, _) => (None, Some(reason.clone())),
+            TemplateState::Refused(reason, _) => (None, Some(reason.clone())),
             _ => (Some(self.template()?), None),
         };
         Some(TemplateStatus {
@@ -219,7 +221,7 @@ async fn load_and_record(
     templates: Arc<Templates>,
     replica: Replica,
     inputs: Arc<Inputs>,
-    progress: watch::Sender<Progress>,
+    progress: watch::Sender<LoadState>,
 ) -> Result<Arc<Template>, LoadError> {
     let loaded = load(&replica, inputs.clone(), &progress).await;
     let registry = Arc::downgrade(&templates);
@@ -235,7 +237,7 @@ async fn load_and_record(
     } else {
         templates.set_state(
             replica.pool.stage,
-            result.clone().map_or(State::Absent, State::Ready),
+            result.clone().map_or(TemplateState::Absent, TemplateState::Ready),
         );
     }
     result
@@ -247,9 +249,9 @@ mod tests {
 
     #[test]
     fn the_pause_grows_once_for_each_template_that_fails() {
-        let mut entry = Entry::default();
+        let mut entry = TemplateEntry::default();
         for seconds in [5, 40, 320, 2560, 20_480, 86_400, 86_400] {
-            for state in [State::Absent, State::Refused(String::new(), None)] {
+            for state in [TemplateState::Absent, TemplateState::Refused(String::new(), None)] {
                 entry.state = state;
                 assert_eq!(entry.next_pause().as_secs(), seconds);
             }

@@ -14,11 +14,11 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::task::TaskTracker;
 
 use super::directories::Directories;
-use super::socket::{Message, Socket};
-use crate::host::memory_guard::Rank;
+use super::socket::{Socket, TemplateMessage};
+use crate::host::memory_guard::KillOrder;
 use crate::host::usage::private_bytes;
 use crate::logs::LogCapture;
-use crate::supervisor::fork::{Reply, Request, Template, Variables, gpu_variables, open_child};
+use crate::supervisor::fork::{ForkReply, ForkRequest, Template, Variables, gpu_variables, open_child};
 use crate::supervisor::inputs::Inputs;
 use crate::supervisor::process::Process;
 use crate::supervisor::replica::Replica;
@@ -84,23 +84,27 @@ impl TemplateProcess {
     }
 
     /// Handles requests and exit statuses, until the [`Template`] is dropped.
-    async fn fork_workers(&mut self, own_pid: u32, mut requests: mpsc::Receiver<Request>) -> io::Result<()> {
+    async fn fork_workers(
+        &mut self,
+        own_pid: u32,
+        mut requests: mpsc::Receiver<ForkRequest>,
+    ) -> io::Result<()> {
         let mut forks = HashMap::new();
-        let (mut pending, mut deadline) = (None::<Reply>, Instant::now());
+        let (mut pending, mut deadline) = (None::<ForkReply>, Instant::now());
         loop {
             self.process.set_rank(if forks.is_empty() {
-                Rank::UnusedTemplate
+                KillOrder::UnusedTemplate
             } else {
-                Rank::TemplateWithForks
+                KillOrder::TemplateWithForks
             });
             tokio::select! {
                 request = requests.recv(), if pending.is_none() => {
-                    let Some(Request { env, fds, reply }) = request else { return Ok(()) };
+                    let Some(ForkRequest { env, fds, reply }) = request else { return Ok(()) };
                     self.socket.request_fork(&env, fds)?;
                     (pending, deadline) = (Some(reply), Instant::now() + FORK_TIMEOUT);
                 }
                 message = self.socket.receive() => match message? {
-                    Message::Forked { pid } => {
+                    TemplateMessage::Forked { pid } => {
                         let reply = pending.take().ok_or(io::ErrorKind::InvalidData)?;
                         // If the replica has stopped waiting, the fork ends because its control socket is closed.
                         if !reply.is_closed() {
@@ -109,7 +113,7 @@ impl TemplateProcess {
                             forks.insert(pid, sender);
                         }
                     }
-                    Message::Ended { pid, status } => if let Some(sender) = forks.remove(&pid) {
+                    TemplateMessage::Ended { pid, status } => if let Some(sender) = forks.remove(&pid) {
                         sender.send_replace(Some(ExitStatus::from_raw(status)));
                     },
                     _ => return Err(io::ErrorKind::InvalidData.into()),

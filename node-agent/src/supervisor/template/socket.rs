@@ -23,7 +23,7 @@ const MAX_FDS: usize = 4;
 /// A message from a template.
 #[derive(Debug, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
-pub(super) enum Message {
+pub(super) enum TemplateMessage {
     Ready {
         /// The temporary directories of the module.
         directories: Vec<std::path::PathBuf>,
@@ -86,7 +86,7 @@ impl Socket {
     }
 
     /// Returns the next message. This method is cancel safe.
-    pub(super) async fn receive(&mut self) -> io::Result<Message> {
+    pub(super) async fn receive(&mut self) -> io::Result<TemplateMessage> {
         let mut limited = (&mut self.stream).take((MAX_LINE_BYTES - self.line.len()) as u64);
         if limited.read_until(b'\n', &mut self.line).await? == 0 {
             return Err(io::Error::other("the template has closed its socket"));

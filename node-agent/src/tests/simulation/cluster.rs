@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mosec_dispatch::{DispatchMetrics, Dispatcher, Links, Origin, Outcome, Registry, StageConfig};
+use mosec_dispatch::{DispatchMetrics, Dispatcher, Links, Outcome, QueueClass, Registry, StageConfig};
 use mosec_shm_ring::Batch;
 use mosec_types::spec::{Batching, JobSpec};
 use mosec_types::{ErrorCode, RequestId, StageIndex, Topology};
@@ -262,13 +262,13 @@ impl Cluster {
         let (mut request, outcome) = request(route, id.to_string().into());
         (request.id, request.traced) = (RequestId(id as u64), true);
         if kind == Kind::Jobs {
-            request.origin = Origin::JOB;
+            request.class = QueueClass::JOB;
         }
         if let Some((pool, worker)) = &process.first_stage {
             Arc::<TestUpstream>::default().send_requests(pool, vec![request]);
             worker.respond_to_next(&[(0, ErrorCode::Ok, &id.to_string())]);
         } else if kind == Kind::Calls {
-            request.origin = request.origin.of_call(StageIndex(0), Instant::now(), false);
+            request.class = request.class.of_call(StageIndex(0), Instant::now(), false);
             process.dispatcher.submit_processed(vec![request], None);
         } else {
             process.dispatcher.submit(request);

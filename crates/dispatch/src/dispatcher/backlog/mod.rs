@@ -13,13 +13,13 @@ use mosec_types::spec::Batching;
 use tokio::time::Instant;
 
 use super::config::StageConfig;
-use crate::policy::batch::{Limits, QueueView};
-use crate::policy::queue::{Place, Queue};
+use crate::policy::batch::{BatchLimits, QueueView};
+use crate::policy::queue::{Queue, QueuePosition};
 use crate::policy::targets::TargetId;
 use crate::policy::targets::rooms::Need;
 use crate::request::Request;
+use crate::request::class::QueueClass;
 use crate::request::job_turn::JobTurn;
-use crate::request::origin::Origin;
 
 /// The pace of an earlier stage during an overload. At exactly the pace of this stage, requests would grow old in all the
 /// queues between them.
@@ -32,7 +32,7 @@ const RETRY_HEAD_START: u32 = 16;
 pub type UpstreamCredit = Arc<dyn Any + Send + Sync>;
 
 #[derive(Default)]
-pub(crate) struct Backlog {
+pub(crate) struct UpstreamBacklog {
     /// Batches that run again. They are sent first, and do not use capacity, because they were accepted before.
     pub(crate) retries: VecDeque<Vec<Request>>,
     /// Like `retries`, for long lists that a target has given back. They wait for another one, and block no other requests.
@@ -49,7 +49,7 @@ pub(crate) struct Backlog {
     max_surplus: usize,
 }
 
-impl Backlog {
+impl UpstreamBacklog {
     pub(crate) fn new(config: &StageConfig) -> Self {
         Self {
             capacity: config.capacity,
@@ -99,19 +99,19 @@ impl Backlog {
     }
 
     /// Returns whether a new request fits. `sent_ahead`: number of requests that wait at busy replicas.
-    pub(crate) fn admits(&mut self, origin: &Origin, sent_ahead: usize) -> bool {
+    pub(crate) fn admits(&mut self, class: &QueueClass, sent_ahead: usize) -> bool {
         self.waiting
-            .admits(origin, self.capacity.saturating_sub(sent_ahead))
+            .admits(class, self.capacity.saturating_sub(sent_ahead))
     }
 
     /// The same for a call, or for a request from an earlier stage whose credit must not be kept. Their limit is higher, so
     /// that new requests do not displace those that other stages have processed.
-    pub(crate) fn admits_processed(&mut self, origin: &Origin) -> bool {
-        self.waiting.admits(origin, self.capacity.saturating_mul(2))
+    pub(crate) fn admits_processed(&mut self, class: &QueueClass) -> bool {
+        self.waiting.admits(class, self.capacity.saturating_mul(2))
     }
 
     /// Returns the input of the batching policy. `batch_time`: duration of the stage's batches.
-    pub(crate) fn view(&self, limits: Limits, batch_time: Option<Duration>) -> QueueView {
+    pub(crate) fn view(&self, limits: BatchLimits, batch_time: Option<Duration>) -> QueueView {
         // A full batch is sent whatever the deadlines are, so at most one batch is searched.
         let needs_deadline = limits.batching == Batching::Adaptive && self.used() < limits.max_requests;
         let nearest = || self.waiting.iter().map(|request| request.deadline).min();
@@ -141,7 +141,7 @@ impl Backlog {
             group: self.waiting.group(),
             waited: waited.max(head_start),
             caller: oldest
-                .and_then(|request| request.origin.call)
+                .and_then(|request| request.class.call)
                 .map(|call| call.caller),
             has_only_jobs,
             needs_turns: !has_only_jobs && has_flood,
@@ -189,7 +189,7 @@ impl Backlog {
     /// Removes the next batch, as in [`Queue::take_batch`].
     pub(crate) fn take_batch(
         &mut self,
-        limits: Limits,
+        limits: BatchLimits,
         now: Instant,
         credits: &mut Vec<UpstreamCredit>,
     ) -> Vec<Request> {
@@ -205,8 +205,8 @@ impl Backlog {
     pub(crate) fn take_batch_for(
         &mut self,
         target: TargetId,
-        first: Place,
-        limits: Limits,
+        first: QueuePosition,
+        limits: BatchLimits,
         now: Instant,
         credits: &mut Vec<UpstreamCredit>,
     ) -> Vec<Request> {

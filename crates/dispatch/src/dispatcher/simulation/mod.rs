@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use self::service::Work::{Batches, Calls, Concurrent, Varying};
 use self::service::{Service, Work, exponential, start};
 use super::tests::DEADLINE;
-use crate::Origin;
+use crate::QueueClass;
 
 const PATIENT: Duration = Duration::from_secs(60);
 const IMPATIENT: Duration = Duration::from_secs(2);
@@ -52,10 +52,10 @@ async fn send(
     let end = next + Duration::from_secs(seconds);
     while next < end {
         sleep_until(next).await;
-        let origin = Origin::client(Some(key));
+        let class = QueueClass::client(Some(key));
         clients.push(tokio::spawn(service.clone().ask(
             random.random(),
-            origin,
+            class,
             patience,
         )));
         next += exponential(&mut random, rate);
@@ -162,7 +162,7 @@ async fn clients_that_wait_for_their_answers_stop_losing_them_after_an_overload(
         let service = service.clone();
         clients.spawn(async move {
             while Instant::now() < calm + Duration::from_secs(60) {
-                let latency = service.clone().ask(client, Origin::default(), PATIENT).await;
+                let latency = service.clone().ask(client, QueueClass::default(), PATIENT).await;
                 assert!(latency.is_some() || Instant::now() < calm);
             }
         });
@@ -196,11 +196,11 @@ async fn a_burst_that_fits_is_served_completely_and_in_order_even_if_a_client_le
             if busy_until + time * 2 >= now + DEADLINE {
                 break;
             }
-            let origin = Origin::client([None, Some("a"), Some("b")][random.random_range(0..3)]);
+            let class = QueueClass::client([None, Some("a"), Some("b")][random.random_range(0..3)]);
             // The client that leaves has a third of the requests.
             let leaves = now < leaves_at && random.random_ratio(1, 3);
             let patience = if leaves { leaves_at - now } else { PATIENT };
-            let client = tokio::spawn(service.clone().ask(id, origin, patience));
+            let client = tokio::spawn(service.clone().ask(id, class, patience));
             clients.extend((!leaves).then_some((now, client)));
         }
         let mut ends = Vec::new();

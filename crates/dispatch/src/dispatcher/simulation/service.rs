@@ -302,8 +302,8 @@ impl Pool {
                 let (sender, outcome) = oneshot::channel();
                 let mut call = request(parent.id.0, sender);
                 call.deadline = parent.deadline;
-                call.origin = parent
-                    .origin
+                call.class = parent
+                    .class
                     .of_call(self.config.key.stage, began, round + index > 0);
                 (call, outcome)
             };
@@ -323,12 +323,12 @@ impl Service {
     pub(super) async fn ask(
         self: Arc<Self>,
         id: u64,
-        origin: Origin,
+        class: QueueClass,
         patience: Duration,
     ) -> Option<Duration> {
         let (sent, (sender, outcome)) = (Instant::now(), oneshot::channel());
         self.gateways[id as usize % self.gateways.len()].submit(Request {
-            origin,
+            class,
             ..request(id, sender)
         });
         let outcome = timeout_at(sent + patience, outcome).await.ok()?.ok()?;

@@ -8,9 +8,9 @@ use mosec_link::AffinityKey;
 use tokio::time::Instant;
 
 use super::lane::Lane;
-use super::{MAX_LANES, Place, Queue, Queued};
+use super::{MAX_LANES, Queue, QueuePosition, Queued};
 use crate::policy::affinity::Candidate;
-use crate::policy::batch::Limits;
+use crate::policy::batch::BatchLimits;
 
 /// Number of remembered arrivals for each candidate. With fewer, chance would make ordinary keys look busy.
 const ARRIVALS_PER_CANDIDATE: usize = 64;
@@ -113,7 +113,7 @@ impl<T: Queued> Queue<T> {
     }
 
     /// Like [`Self::next`], for the requests that wait for `taker`, or for any.
-    pub fn next_for(&self, taker: u64, batch_size: usize) -> Option<(Place, &T)> {
+    pub fn next_for(&self, taker: u64, batch_size: usize) -> Option<(QueuePosition, &T)> {
         let place = self.select(self.is_turn_of_jobs(batch_size), &|_| true, &|lane, _| {
             lane.is_for(taker)
         })?;
@@ -128,7 +128,7 @@ impl<T: Queued> Queue<T> {
         taker: u64,
         is_busy: impl Fn(u64) -> bool,
         now: Instant,
-    ) -> Option<(Place, &T)> {
+    ) -> Option<(QueuePosition, &T)> {
         let starts = |home| self.starts.get(&home).copied().unwrap_or_default();
         let may_move = |lane: &Lane<T>, next: &T| {
             let (Some(home), Some(oldest)) = (lane.source.home, lane.entries.front()) else {
@@ -150,12 +150,18 @@ impl<T: Queued> Queue<T> {
     }
 
     /// Returns whether other takers would have a request at once.
-    pub fn suits_all(&self, place: Place) -> bool {
+    pub fn suits_all(&self, place: QueuePosition) -> bool {
         self.recent_keys.may_use_all(self.get(place))
     }
 
     /// Like [`Self::take_batch`]. A batch from another home has only one key, so that `taker` loads at most one model.
-    pub fn take_batch_for(&mut self, taker: u64, first: Place, limits: Limits, now: Instant) -> Vec<T> {
+    pub fn take_batch_for(
+        &mut self,
+        taker: u64,
+        first: QueuePosition,
+        limits: BatchLimits,
+        now: Instant,
+    ) -> Vec<T> {
         let is_own = first.lane.is_none_or(|lane| self.lanes[lane].is_for(taker));
         let starts = self.starts.entry(taker).or_default();
         (starts.own, starts.moved) = if is_own {

@@ -9,12 +9,12 @@ use tokio::time::Instant;
 
 use super::Queued;
 use super::overload::Order;
+use crate::request::class::QueueClass;
 use crate::request::late::Wait;
-use crate::request::origin::Origin;
 
-/// The part of an origin that selects the lane.
+/// The part of a class that selects the lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Source {
+pub(super) struct LaneKey {
     pub(super) key: Option<NonZeroU32>,
     pub(super) caller: Option<StageIndex>,
     pub(super) is_job: bool,
@@ -22,12 +22,12 @@ pub(super) struct Source {
     pub(super) home: Option<u64>,
 }
 
-impl Source {
-    pub(super) fn of(origin: &Origin) -> Self {
+impl LaneKey {
+    pub(super) fn of(class: &QueueClass) -> Self {
         Self {
-            key: origin.key,
-            caller: origin.call.map(|call| call.caller),
-            is_job: origin.is_job,
+            key: class.key,
+            caller: class.call.map(|call| call.caller),
+            is_job: class.is_job,
             home: None,
         }
     }
@@ -35,12 +35,12 @@ impl Source {
 
 /// The time at which a request was queued, and its number for equal times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Ticket(pub(super) Instant, pub(super) u64);
+pub(super) struct QueueTicket(pub(super) Instant, pub(super) u64);
 
 pub(super) struct Lane<T> {
-    pub(super) source: Source,
+    pub(super) source: LaneKey,
     /// Sorted by their tickets.
-    pub(super) entries: VecDeque<Entry<T>>,
+    pub(super) entries: VecDeque<LaneEntry<T>>,
     /// Number of items in all entries.
     pub(super) len: usize,
     /// The number of requests that had left the queue after the last turn of this lane.
@@ -51,8 +51,8 @@ pub(super) struct Lane<T> {
 }
 
 /// One request, or all waiting calls of one request.
-pub(super) struct Entry<T> {
-    pub(super) ticket: Ticket,
+pub(super) struct LaneEntry<T> {
+    pub(super) ticket: QueueTicket,
     pub(super) first: T,
     rest: VecDeque<T>,
     /// Whether the stage has already got a call of the request.
@@ -61,13 +61,13 @@ pub(super) struct Entry<T> {
 
 /// The precedence of a request's calls, by the time at which the request began. Best first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Rank {
+enum CallRank {
     Begun(Reverse<Instant>),
     InOrder(Instant),
     PassedOver(Reverse<Instant>),
 }
 
-impl<T: Queued> Entry<T> {
+impl<T: Queued> LaneEntry<T> {
     pub(super) fn wait(&self, now: Instant) -> Wait {
         Wait {
             request: self.first.request().id,
@@ -82,23 +82,23 @@ impl<T: Queued> Entry<T> {
     }
 
     fn began(&self) -> Instant {
-        let call = self.first.request().origin.call;
+        let call = self.first.request().class.call;
         call.map_or(self.ticket.0, |call| call.began)
     }
 
-    fn rank(&self, order: Order) -> Rank {
+    fn rank(&self, order: Order) -> CallRank {
         if self.is_begun && order != Order::OldestFirst {
-            Rank::Begun(Reverse(self.began()))
+            CallRank::Begun(Reverse(self.began()))
         } else if order.passes_over(self.ticket.0) {
-            Rank::PassedOver(Reverse(self.began()))
+            CallRank::PassedOver(Reverse(self.began()))
         } else {
-            Rank::InOrder(self.began())
+            CallRank::InOrder(self.began())
         }
     }
 }
 
 impl<T: Queued> Lane<T> {
-    pub(super) fn new(source: Source) -> Self {
+    pub(super) fn new(source: LaneKey) -> Self {
         Self {
             source,
             entries: VecDeque::new(),
@@ -110,9 +110,9 @@ impl<T: Queued> Lane<T> {
     }
 
     #[inline]
-    pub(super) fn insert(&mut self, item: T, ticket: Ticket) {
+    pub(super) fn insert(&mut self, item: T, ticket: QueueTicket) {
         self.len += 1;
-        let (id, call) = (item.request().id, item.request().origin.call);
+        let (id, call) = (item.request().id, item.request().class.call);
         if call.is_some()
             && let Some(entry) = self
                 .entries
@@ -121,7 +121,7 @@ impl<T: Queued> Lane<T> {
         {
             return entry.rest.push_back(item);
         }
-        let entry = Entry {
+        let entry = LaneEntry {
             ticket,
             first: item,
             rest: VecDeque::new(),

@@ -22,13 +22,13 @@ use tokio::time::Instant;
 
 use self::homes::{RecentKeys, Starts};
 use self::job_share::JobShare;
-use self::lane::{Entry, Lane, Source, Ticket};
+use self::lane::{Lane, LaneEntry, LaneKey, QueueTicket};
 use self::overload::{Order, Overload};
-use crate::policy::batch::Limits;
+use crate::policy::batch::BatchLimits;
 use crate::request::Request;
+use crate::request::class::QueueClass;
 use crate::request::job_turn::JobTurn;
 use crate::request::late::Late;
-use crate::request::origin::Origin;
 
 /// A request that has waited for less time was not lost through the order of the queue.
 const MIN_WAIT: Duration = Duration::from_millis(20);
@@ -99,7 +99,7 @@ pub struct Queue<T> {
 
 /// The position of a waiting request. It is valid until the queue changes.
 #[derive(Debug, Clone, Copy)]
-pub struct Place {
+pub struct QueuePosition {
     /// `None` for a retry.
     lane: Option<usize>,
     index: usize,
@@ -173,7 +173,7 @@ impl<T: Queued> Queue<T> {
     /// Returns all requests, in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = &T> {
         let entries = self.lanes.iter().flat_map(|lane| &lane.entries);
-        self.retries.iter().chain(entries.flat_map(Entry::items))
+        self.retries.iter().chain(entries.flat_map(LaneEntry::items))
     }
 
     /// Returns the request that has waited longest, apart from retries.
@@ -187,17 +187,17 @@ impl<T: Queued> Queue<T> {
     /// A flood takes each place that becomes free. A client whose lane is much shorter may therefore exceed the limit, and
     /// the flood is rejected for longer.
     #[inline]
-    pub fn admits(&mut self, origin: &Origin, limit: usize) -> bool {
-        if origin.is_job {
+    pub fn admits(&mut self, class: &QueueClass, limit: usize) -> bool {
+        if class.is_job {
             return self.jobs < limit;
         }
         if self.clients() < limit {
             return true;
         }
         self.has_turns = true;
-        let source = Source::of(origin);
+        let source = LaneKey::of(class);
         let at_homes = self.lanes.iter().filter(|lane| {
-            Source {
+            LaneKey {
                 home: None,
                 ..lane.source
             } == source
@@ -243,7 +243,7 @@ impl<T: Queued> Queue<T> {
         let request = item.request();
         self.has_turns = self.has_turns
             || self.is_overloaded()
-            || request.origin.call.is_some() && !request.origin.is_job
+            || request.class.call.is_some() && !request.class.is_job
             || self.lanes.len() > 1 && self.is_too_long(request.deadline, now);
         self.insert(home, item, now);
     }
@@ -256,12 +256,12 @@ impl<T: Queued> Queue<T> {
 
     #[inline]
     fn insert(&mut self, home: Option<u64>, item: T, queued: Instant) {
-        let source = Source {
+        let source = LaneKey {
             home,
-            ..Source::of(&item.request().origin)
+            ..LaneKey::of(&item.request().class)
         };
         let lane = self.find_lane(source).unwrap_or_else(|| self.open_lane(source));
-        self.lanes[lane].insert(item, Ticket(queued, self.pushed));
+        self.lanes[lane].insert(item, QueueTicket(queued, self.pushed));
         self.pushed += 1;
         self.len += 1;
         self.jobs += usize::from(source.is_job);
@@ -275,7 +275,7 @@ impl<T: Queued> Queue<T> {
 
     /// Returns the request that begins the next batch. `can_run`: returns false if a request waits for a certain replica.
     #[inline]
-    pub fn next(&self, batch_size: usize, can_run: impl Fn(&T) -> bool) -> Option<(Place, &T)> {
+    pub fn next(&self, batch_size: usize, can_run: impl Fn(&T) -> bool) -> Option<(QueuePosition, &T)> {
         let place = self.select(self.is_turn_of_jobs(batch_size), &can_run, &|_, _| true)?;
         Some((place, self.get(place)))
     }
@@ -283,15 +283,15 @@ impl<T: Queued> Queue<T> {
     /// Removes a batch that begins with a result of [`Self::next`].
     ///
     /// It may include requests that are no longer live, which the caller has to fail. Those that have waited take no room.
-    pub fn take_batch(&mut self, first: Place, limits: Limits, now: Instant) -> Vec<T> {
+    pub fn take_batch(&mut self, first: QueuePosition, limits: BatchLimits, now: Instant) -> Vec<T> {
         self.fill_batch(first, limits, now, &|_, _| true)
     }
 
     #[inline]
     fn fill_batch(
         &mut self,
-        first: Place,
-        limits: Limits,
+        first: QueuePosition,
+        limits: BatchLimits,
         now: Instant,
         suits: &impl Fn(&Lane<T>, &T) -> bool,
     ) -> Vec<T> {
@@ -303,7 +303,7 @@ impl<T: Queued> Queue<T> {
             if self.record_departure(place, now) {
                 let request = self.get(place).request();
                 (count, bytes) = (count + 1, bytes + request.size());
-                has_jobs |= request.origin.is_job;
+                has_jobs |= request.class.is_job;
             }
             batch.extend(self.remove(place));
             if is_single || count >= limits.max_requests {
@@ -360,7 +360,7 @@ impl<T: Queued> Queue<T> {
             return false;
         }
         self.job_share.is_due()
-            || self.clients() < batch_size && self.oldest().is_some_and(|item| item.request().origin.is_job)
+            || self.clients() < batch_size && self.oldest().is_some_and(|item| item.request().class.is_job)
     }
 
     /// `suits`: gets a lane and its next request, and returns false to skip the whole lane.
@@ -370,9 +370,9 @@ impl<T: Queued> Queue<T> {
         prefers_jobs: bool,
         can_run: &impl Fn(&T) -> bool,
         suits: &impl Fn(&Lane<T>, &T) -> bool,
-    ) -> Option<Place> {
+    ) -> Option<QueuePosition> {
         if let Some(index) = self.retries.iter().position(can_run) {
-            return Some(Place { lane: None, index });
+            return Some(QueuePosition { lane: None, index });
         }
         let next_in = |number: usize| {
             let lane = &self.lanes[number];
@@ -400,14 +400,14 @@ impl<T: Queued> Queue<T> {
             1 => next_in(0),
             lanes => (0..lanes).filter_map(next_in).min_by_key(precedence),
         }?;
-        Some(Place {
+        Some(QueuePosition {
             lane: Some(lane),
             index,
         })
     }
 
     #[inline]
-    fn get(&self, place: Place) -> &T {
+    fn get(&self, place: QueuePosition) -> &T {
         match place.lane {
             Some(lane) => &self.lanes[lane].entries[place.index].first,
             None => &self.retries[place.index],
@@ -416,7 +416,7 @@ impl<T: Queued> Queue<T> {
 
     /// Records a request that leaves the queue. Returns false if it is known to be lost.
     #[inline]
-    fn record_departure(&mut self, place: Place, now: Instant) -> bool {
+    fn record_departure(&mut self, place: QueuePosition, now: Instant) -> bool {
         let Some(lane) = place.lane.filter(|&lane| !self.lanes[lane].source.is_job) else {
             return true;
         };
@@ -435,7 +435,7 @@ impl<T: Queued> Queue<T> {
     }
 
     #[inline]
-    fn remove(&mut self, place: Place) -> Option<T> {
+    fn remove(&mut self, place: QueuePosition) -> Option<T> {
         self.len -= 1;
         self.taken += 1;
         let Some(lane) = place.lane.map(|lane| &mut self.lanes[lane]) else {
@@ -460,16 +460,16 @@ impl<T: Queued> Queue<T> {
     }
 
     #[inline]
-    fn find_lane(&self, source: Source) -> Option<usize> {
+    fn find_lane(&self, source: LaneKey) -> Option<usize> {
         let find = |source| self.lanes.iter().position(|lane| lane.source == source);
-        find(source).or_else(|| find(Source { key: None, ..source }).filter(|_| self.is_out_of_lanes()))
+        find(source).or_else(|| find(LaneKey { key: None, ..source }).filter(|_| self.is_out_of_lanes()))
     }
 
     fn is_out_of_lanes(&self) -> bool {
         self.lanes.len() >= self.max_lanes && self.lanes[..self.max_lanes].iter().all(|lane| lane.len > 0)
     }
 
-    fn open_lane(&mut self, mut source: Source) -> usize {
+    fn open_lane(&mut self, mut source: LaneKey) -> usize {
         // A key that got a new lane for each request would always be next.
         let may_reuse = !self.has_turns || self.lanes.len() >= self.max_lanes;
         // The further lanes stay shared, or each reuse would add another.
@@ -485,7 +485,7 @@ impl<T: Queued> Queue<T> {
 }
 
 #[inline]
-fn oldest<T>(lanes: &[Lane<T>]) -> Option<&Entry<T>> {
+fn oldest<T>(lanes: &[Lane<T>]) -> Option<&LaneEntry<T>> {
     let fronts = lanes.iter().filter_map(|lane| lane.entries.front());
     fronts.min_by_key(|entry| entry.ticket)
 }

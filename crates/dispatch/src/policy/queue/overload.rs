@@ -71,12 +71,12 @@ pub(super) struct Overload {
     unconfirmed: Option<Duration>,
     /// Set after an overload that was not confirmed. Streams that are cut off do not count until then.
     false_alarm_until: Option<Instant>,
-    tally: Tally,
+    tally: StreakCounts,
 }
 
 /// The requests since the start of a streak, or since the last review.
 #[derive(Debug, Default)]
-struct Tally {
+struct StreakCounts {
     started: u64,
     lost: u64,
     streak: u32,
@@ -198,7 +198,7 @@ impl Overload {
             self.unconfirmed = Some(self.patience);
         }
         (self.order, self.review) = (order, Some(now + self.patience * rounds));
-        self.tally = Tally::default();
+        self.tally = StreakCounts::default();
         self.has_trial_failed = false;
     }
 

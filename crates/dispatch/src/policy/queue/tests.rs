@@ -26,19 +26,19 @@ impl Bench {
         }
     }
 
-    fn request(&mut self, id: u64, origin: Origin) -> Request {
+    fn request(&mut self, id: u64, class: QueueClass) -> Request {
         let (sender, client) = oneshot::channel();
         self.clients.push(client);
         Request {
-            origin,
+            class,
             deadline: self.now + Duration::from_secs(3),
             ..request(id, sender)
         }
     }
 
-    fn push(&mut self, ids: impl IntoIterator<Item = u64>, origin: Origin) {
+    fn push(&mut self, ids: impl IntoIterator<Item = u64>, class: QueueClass) {
         for id in ids {
-            let request = self.request(id, origin);
+            let request = self.request(id, class);
             self.queue.push(request, self.now);
         }
     }
@@ -47,7 +47,7 @@ impl Bench {
         self.now += Duration::from_millis(1);
         self.push(
             vec![id; calls],
-            Origin::default().of_call(StageIndex(0), self.now, false),
+            QueueClass::default().of_call(StageIndex(0), self.now, false),
         );
     }
 
@@ -59,7 +59,7 @@ impl Bench {
     }
 
     fn take_requests(&mut self, size: usize) -> Vec<Request> {
-        let limits = Limits {
+        let limits = BatchLimits {
             max_requests: size,
             max_bytes: 100,
             max_wait: Duration::ZERO,
@@ -83,7 +83,7 @@ fn a_batch_is_bounded_by_requests_and_bytes() {
     ] {
         let mut bench = Bench::new();
         for &size in sizes {
-            let mut request = bench.request(0, Origin::default());
+            let mut request = bench.request(0, QueueClass::default());
             request.payload = Payload::Bytes(Bytes::from(vec![0; size]));
             bench.queue.push(request, bench.now);
         }
@@ -93,17 +93,17 @@ fn a_batch_is_bounded_by_requests_and_bytes() {
 
 impl Bench {
     /// Adds requests with different affinity keys.
-    fn push_to(&mut self, home: Option<u64>, ids: impl IntoIterator<Item = u64>, origin: Origin) {
+    fn push_to(&mut self, home: Option<u64>, ids: impl IntoIterator<Item = u64>, class: QueueClass) {
         for id in ids {
-            let mut request = self.request(id, origin);
+            let mut request = self.request(id, class);
             request.affinity = Some(crate::affinity::key_of(&id.to_le_bytes()));
-            request.stream = crate::Stream::new(Duration::from_secs(3));
+            request.stream = crate::StreamState::new(Duration::from_secs(3));
             self.queue.push_to(home, request, self.now);
         }
     }
 
     fn take_for(&mut self, taker: u64) -> Vec<u64> {
-        let limits = Limits {
+        let limits = BatchLimits {
             max_requests: 4,
             max_bytes: usize::MAX,
             max_wait: Duration::ZERO,
@@ -122,9 +122,9 @@ impl Bench {
 #[test]
 fn requests_wait_for_their_home_until_it_stalls_or_closes() {
     let mut bench = Bench::new();
-    bench.push_to(Some(1), [1, 1, 2, 3], Origin::default());
-    bench.push_to(Some(2), [4, 5], Origin::default());
-    bench.push_to(None, [6], Origin::default());
+    bench.push_to(Some(1), [1, 1, 2, 3], QueueClass::default());
+    bench.push_to(Some(2), [4, 5], QueueClass::default());
+    bench.push_to(None, [6], QueueClass::default());
     assert_eq!(bench.take_for(2), [4, 5, 6]);
     bench.now += Duration::from_millis(749);
     assert!(bench.take_for(2).is_empty());
@@ -137,11 +137,11 @@ fn requests_wait_for_their_home_until_it_stalls_or_closes() {
 #[test]
 fn a_long_queue_that_advances_loses_requests_only_to_an_unused_taker() {
     let mut bench = Bench::new();
-    bench.push_to(Some(1), 0..100, Origin::default());
+    bench.push_to(Some(1), 0..100, QueueClass::default());
     for id in 100..104 {
         bench.now += Duration::from_millis(500);
         assert_eq!(bench.take_for(1).len(), 4);
-        bench.push_to(Some(2), [id], Origin::default());
+        bench.push_to(Some(2), [id], QueueClass::default());
         assert_eq!(bench.take_for(2), [id]);
         assert!(bench.take_for(2).is_empty());
     }
@@ -151,11 +151,11 @@ fn a_long_queue_that_advances_loses_requests_only_to_an_unused_taker() {
 #[test]
 fn the_load_of_a_moved_key_causes_no_further_moves() {
     let mut bench = Bench::new();
-    bench.push_to(Some(1), [1, 2], Origin::default());
+    bench.push_to(Some(1), [1, 2], QueueClass::default());
     bench.now += Duration::from_secs(1);
     assert_eq!(bench.take_for(2), [1]);
     assert_eq!(bench.take_for(1), [2]);
-    bench.push_to(Some(2), [3], Origin::default());
+    bench.push_to(Some(2), [3], QueueClass::default());
     bench.now += Duration::from_secs(1);
     assert!(bench.take_for(1).is_empty());
 }
@@ -163,7 +163,7 @@ fn the_load_of_a_moved_key_causes_no_further_moves() {
 #[test]
 fn a_flood_at_many_homes_leaves_places_and_turns_for_other_keys() {
     let mut bench = Bench::new();
-    let [flood, other] = ["flood", "other"].map(|name| Origin::client(Some(name)));
+    let [flood, other] = ["flood", "other"].map(|name| QueueClass::client(Some(name)));
     for home in 0..4 {
         bench.push_to(Some(home), 0..25, flood);
     }
@@ -177,7 +177,11 @@ fn a_flood_at_many_homes_leaves_places_and_turns_for_other_keys() {
 fn each_request_leaves_once_and_only_for_its_home() {
     for seed in 0..20 {
         let (mut bench, mut random) = (Bench::new(), SmallRng::seed_from_u64(seed));
-        let origins = [Origin::default(), Origin::JOB, Origin::client(Some("a"))];
+        let origins = [
+            QueueClass::default(),
+            QueueClass::JOB,
+            QueueClass::client(Some("a")),
+        ];
         let mut taken = Vec::new();
         for id in 0..600 {
             if id < 300 {
@@ -205,7 +209,7 @@ fn a_request_with_many_calls_takes_turns_with_short_ones_and_with_clients() {
     }
     assert_eq!(bench.take(7), [1, 3, 1, 4, 1, 1, 1]);
     // The clients first make up for the seven turns of the caller.
-    bench.push(5..20, Origin::default());
+    bench.push(5..20, QueueClass::default());
     assert_eq!(bench.take(11), [5, 6, 7, 8, 9, 10, 11, 1, 12, 1, 13]);
 }
 
@@ -214,16 +218,16 @@ async fn share_of_jobs(replicas: usize, job_millis: u64, random: &mut SmallRng) 
     let mut bench = Bench::new();
     let mut running: Vec<_> = (0..replicas).map(|_| (bench.now, None)).collect();
     let (mut of_jobs, mut total) = (0, 0);
-    bench.push([0; 20], Origin::JOB);
+    bench.push([0; 20], QueueClass::JOB);
     while !bench.queue.is_empty() {
         assert!(total < 1000 * job_millis, "the jobs starve");
         let (end, turn) = running.iter_mut().min_by_key(|(end, _)| *end).unwrap();
         tokio::time::advance(*end - bench.now).await;
         bench.now = *end;
         drop(turn.take());
-        bench.push([1], Origin::default());
+        bench.push([1], QueueClass::default());
         let is_job = bench.take(1) == [0];
-        bench.queue.extract(|request| !request.origin.is_job);
+        bench.queue.extract(|request| !request.class.is_job);
         let millis = if is_job {
             job_millis
         } else {
@@ -255,13 +259,16 @@ async fn jobs_of_any_length_get_about_a_twentieth_of_the_time_of_a_saturated_sta
 
 #[test]
 fn clients_and_jobs_cannot_fill_the_queue_for_each_other() {
-    for (first, second) in [(Origin::JOB, Origin::default()), (Origin::default(), Origin::JOB)] {
+    for (first, second) in [
+        (QueueClass::JOB, QueueClass::default()),
+        (QueueClass::default(), QueueClass::JOB),
+    ] {
         let mut bench = Bench::new();
-        for origin in [first, second] {
-            bench.push([0; 7], origin);
-            assert!(bench.queue.admits(&origin, 8));
-            bench.push([0], origin);
-            assert!(!bench.queue.admits(&origin, 8));
+        for class in [first, second] {
+            bench.push([0; 7], class);
+            assert!(bench.queue.admits(&class, 8));
+            bench.push([0], class);
+            assert!(!bench.queue.admits(&class, 8));
         }
     }
 }
@@ -269,15 +276,15 @@ fn clients_and_jobs_cannot_fill_the_queue_for_each_other() {
 #[test]
 fn a_few_clients_wait_for_at_most_one_batch_of_jobs() {
     let mut bench = Bench::new();
-    bench.push([0; 100], Origin::JOB);
-    bench.push([1], Origin::default());
+    bench.push([0; 100], QueueClass::JOB);
+    bench.push([1], QueueClass::default());
     assert_eq!([bench.take(3), bench.take(3)], [[0, 0, 0], [1, 0, 0]]);
 }
 
 #[test]
 fn a_full_queue_admits_another_key_and_gives_it_every_second_place() {
     let mut bench = Bench::new();
-    let [flood, other] = ["flood", "other"].map(|name| Origin::client(Some(name)));
+    let [flood, other] = ["flood", "other"].map(|name| QueueClass::client(Some(name)));
     bench.push([0; 8], flood);
     assert!(!bench.queue.admits(&flood, 8));
     while bench.queue.admits(&other, 8) {
@@ -289,7 +296,7 @@ fn a_full_queue_admits_another_key_and_gives_it_every_second_place() {
 #[test]
 fn a_key_that_keeps_up_stays_in_order_beside_a_flood() {
     let mut bench = Bench::new();
-    let [flood, other] = ["flood", "other"].map(|name| Origin::client(Some(name)));
+    let [flood, other] = ["flood", "other"].map(|name| QueueClass::client(Some(name)));
     for step in 0..60 {
         bench.now += Duration::from_millis(100);
         bench.queue.remove_expired(bench.now);
@@ -303,7 +310,7 @@ fn a_key_that_keeps_up_stays_in_order_beside_a_flood() {
 #[test]
 fn a_request_that_cannot_run_blocks_no_other() {
     let mut bench = Bench::new();
-    bench.push([1, 2], Origin::default());
+    bench.push([1, 2], QueueClass::default());
     let (_, next) = bench.queue.next(1, |request| request.id.0 != 1).unwrap();
     assert_eq!(next.id.0, 2);
 }
@@ -314,7 +321,7 @@ fn a_stage_that_pauses_keeps_its_order() {
     for id in 0..60 {
         bench.now += Duration::from_millis(100);
         bench.queue.remove_expired(bench.now);
-        bench.push([id], Origin::default());
+        bench.push([id], QueueClass::default());
     }
     assert_eq!(bench.take(3), [30, 31, 32]);
 }
@@ -327,17 +334,17 @@ fn each_request_leaves_exactly_once_and_the_lanes_are_bounded() {
         for id in 0..1000 {
             bench.now += Duration::from_millis(random.random_range(0..20));
             let key = random.random_range(0..=seed * seed).to_string();
-            let origin = if random.random_ratio(1, 5) {
-                Origin::JOB
+            let class = if random.random_ratio(1, 5) {
+                QueueClass::JOB
             } else {
-                Origin::client(Some(&key))
+                QueueClass::client(Some(&key))
             };
-            let (count, origin) = match random.random_range(0..6) {
-                calls @ 1..4 => (calls, origin.of_call(StageIndex(0), bench.now, random.random())),
-                _ => (1, origin),
+            let (count, class) = match random.random_range(0..6) {
+                calls @ 1..4 => (calls, class.of_call(StageIndex(0), bench.now, random.random())),
+                _ => (1, class),
             };
             pushed.extend(vec![id; count]);
-            bench.push(vec![id; count], origin);
+            bench.push(vec![id; count], class);
             match random.random_range(0..20) {
                 0 => {
                     for request in bench.queue.remove_expired(bench.now) {
@@ -350,11 +357,7 @@ fn each_request_leaves_exactly_once_and_the_lanes_are_bounded() {
             }
             assert!(bench.queue.lanes.len() <= MAX_LANES + 4, "seed {seed}");
         }
-        let clients = bench
-            .queue
-            .iter()
-            .filter(|request| !request.origin.is_job)
-            .count();
+        let clients = bench.queue.iter().filter(|request| !request.class.is_job).count();
         assert_eq!(bench.queue.clients(), clients, "seed {seed}");
         while !bench.queue.is_empty() {
             left.extend(bench.take(8));
@@ -367,7 +370,7 @@ fn each_request_leaves_exactly_once_and_the_lanes_are_bounded() {
 #[tokio::test(start_paused = true)]
 async fn clients_that_stop_their_streams_on_purpose_lose_no_request_and_mostly_keep_their_order() {
     let (mut bench, mut order) = (Bench::new(), Vec::new());
-    bench.push(0..10, Origin::default());
+    bench.push(0..10, QueueClass::default());
     for id in 10..1000 {
         let mut request = bench.take_requests(1).remove(0);
         order.push(request.id.0);
@@ -376,7 +379,7 @@ async fn clients_that_stop_their_streams_on_purpose_lose_no_request_and_mostly_k
         bench.now = Instant::now();
         request.fail(ErrorCode::Cancelled);
         assert!(bench.queue.remove_expired(bench.now).is_empty(), "{id}");
-        bench.push([id], Origin::default());
+        bench.push([id], QueueClass::default());
     }
     let jumps = order.windows(2).filter(|pair| pair[1] != pair[0] + 1).count();
     assert!(jumps < 20, "{order:?}");

@@ -13,7 +13,7 @@ use mosec_link::{AffinityKey, Window};
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
-use self::offers::{OfferKey, Parts};
+use self::offers::{OfferKey, SentPartialBatches};
 use self::rooms::{Demands, KnownRoom};
 use crate::policy::affinity::{self, Candidate};
 use crate::policy::batch::Availability;
@@ -33,7 +33,7 @@ impl TargetId {
 
 /// How soon a target would start another batch, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Rank {
+enum TargetRank {
     /// The target has reported an idle replica after the last batch was sent to it, or room while it has no such batch.
     ReportedIdle,
     /// It has room, or fewer batches of this dispatcher than replicas.
@@ -53,8 +53,8 @@ const MAX_COMPARED: usize = 8;
 
 /// Targets of type `T`, with the batches that they have.
 pub(crate) struct Targets<T> {
-    entries: FxHashMap<TargetId, Entry<T>>,
-    /// The targets that may receive a batch now, by [`Rank`].
+    entries: FxHashMap<TargetId, TargetEntry<T>>,
+    /// The targets that may receive a batch now, by [`TargetRank`].
     available: [Vec<TargetId>; RANKS],
     local: Option<TargetId>,
     /// The targets that have sent an [`INVITATION`], and have had no batch since then.
@@ -68,21 +68,21 @@ pub(crate) struct Targets<T> {
     batch_size: usize,
 }
 
-struct Entry<T> {
+struct TargetEntry<T> {
     target: T,
     window: Window,
     /// Number of requests of each batch in flight, oldest first.
     batch_sizes: VecDeque<usize>,
-    parts: Parts,
+    parts: SentPartialBatches,
     known: KnownRoom,
     batch_size: usize,
     paused_until: Option<Instant>,
     has_reported_idle: bool,
     /// Rank and index in [`Targets::available`].
-    position: Option<(Rank, usize)>,
+    position: Option<(TargetRank, usize)>,
 }
 
-impl<T> Entry<T> {
+impl<T> TargetEntry<T> {
     #[inline(always)] // Most callers need only some fields, and the sum is the expensive one.
     fn load(&self) -> Load {
         let (replicas, in_flight) = (
@@ -127,7 +127,7 @@ impl<T> Entry<T> {
     }
 
     /// Returns `None` if the target may not receive a batch.
-    fn rank(&self) -> Option<Rank> {
+    fn rank(&self) -> Option<TargetRank> {
         let Load {
             replicas,
             in_flight,
@@ -136,11 +136,11 @@ impl<T> Entry<T> {
         } = self.load();
         match credits {
             0 => None,
-            _ if in_flight == 0 && self.is_room_known() => Some(Rank::ReportedIdle),
-            _ if self.window.is_shared => Some(Rank::MaybeIdle),
-            _ if in_flight >= replicas => Some(Rank::Busy),
-            _ if self.has_reported_idle => Some(Rank::ReportedIdle),
-            _ => Some(Rank::MaybeIdle),
+            _ if in_flight == 0 && self.is_room_known() => Some(TargetRank::ReportedIdle),
+            _ if self.window.is_shared => Some(TargetRank::MaybeIdle),
+            _ if in_flight >= replicas => Some(TargetRank::Busy),
+            _ if self.has_reported_idle => Some(TargetRank::ReportedIdle),
+            _ => Some(TargetRank::MaybeIdle),
         }
     }
 
@@ -181,11 +181,11 @@ impl<T: Clone> Targets<T> {
         } else if self.local == Some(id) {
             self.local = None;
         }
-        self.entries.entry(id).or_insert_with(|| Entry {
+        self.entries.entry(id).or_insert_with(|| TargetEntry {
             target,
             window: Window::default(),
             batch_sizes: VecDeque::new(),
-            parts: Parts::default(),
+            parts: SentPartialBatches::default(),
             known: KnownRoom::default(),
             batch_size: self.batch_size,
             paused_until: None,
@@ -253,7 +253,7 @@ impl<T: Clone> Targets<T> {
 
     /// Returns whether a target accepts batches, at least after it has finished others.
     pub(crate) fn has_open_window(&self) -> bool {
-        self.entries.values().any(Entry::is_open)
+        self.entries.values().any(TargetEntry::is_open)
     }
 
     /// Returns whether a target starts a replica.
@@ -268,7 +268,7 @@ impl<T: Clone> Targets<T> {
     /// Returns the availability of the best target.
     pub(crate) fn availability(&self) -> Availability {
         match self.available.iter().position(|ids| !ids.is_empty()) {
-            Some(rank) if rank == Rank::Busy as usize => Availability::Busy,
+            Some(rank) if rank == TargetRank::Busy as usize => Availability::Busy,
             Some(_) => Availability::Idle,
             None => Availability::Full,
         }
@@ -287,12 +287,16 @@ impl<T: Clone> Targets<T> {
     pub(crate) fn pick(&self, draws: [u32; 3]) -> Option<TargetId> {
         let availability = self.availability();
         let local_rank = self.local.and_then(|id| self.entries.get(&id)?.rank());
-        if local_rank.is_some_and(|rank| (rank == Rank::Busy) == (availability == Availability::Busy)) {
+        if local_rank.is_some_and(|rank| (rank == TargetRank::Busy) == (availability == Availability::Busy)) {
             // With little load, a replica that has failed on another node would otherwise never get its trial.
-            let is_free = |id: &TargetId| self.entries[id].rank().is_some_and(|rank| rank != Rank::Busy);
+            let is_free = |id: &TargetId| {
+                self.entries[id]
+                    .rank()
+                    .is_some_and(|rank| rank != TargetRank::Busy)
+            };
             return self.inviting.iter().copied().find(is_free).or(self.local);
         }
-        let maybe_idle = &self.available[Rank::MaybeIdle as usize];
+        let maybe_idle = &self.available[TargetRank::MaybeIdle as usize];
         let best = match draws[2] % CHOICES_PER_PROBE {
             0 if !maybe_idle.is_empty() => maybe_idle,
             _ => self.available.iter().find(|ids| !ids.is_empty())?,
@@ -364,7 +368,7 @@ impl<T: Clone> Targets<T> {
     }
 
     pub(crate) fn is_open(&self, id: TargetId) -> bool {
-        self.entries.get(&id).is_some_and(Entry::is_open)
+        self.entries.get(&id).is_some_and(TargetEntry::is_open)
     }
 
     /// Returns the targets that may receive a batch now, best rank first.
@@ -374,7 +378,7 @@ impl<T: Clone> Targets<T> {
 
     /// Returns the target of a pinned request, even if it has no credit. The request then waits there and blocks no others.
     pub(crate) fn find_open(&self, is_wanted: impl Fn(&T) -> bool) -> Option<TargetId> {
-        let is_open = |entry: &Entry<T>| entry.is_open() && entry.paused_until.is_none();
+        let is_open = |entry: &TargetEntry<T>| entry.is_open() && entry.paused_until.is_none();
         self.entries
             .iter()
             .find_map(|(&id, entry)| (is_open(entry) && is_wanted(&entry.target)).then_some(id))
@@ -405,7 +409,7 @@ impl<T: Clone> Targets<T> {
 
     /// Returns the load of one target. It is zero if the target does not exist.
     pub(crate) fn load(&self, id: TargetId) -> Load {
-        self.entries.get(&id).map(Entry::load).unwrap_or_default()
+        self.entries.get(&id).map(TargetEntry::load).unwrap_or_default()
     }
 
     /// Returns the load of all targets together.
@@ -414,7 +418,7 @@ impl<T: Clone> Targets<T> {
     }
 
     /// Changes a target, if it exists, and updates what depends on it.
-    fn change(&mut self, id: TargetId, change: impl FnOnce(&mut Entry<T>)) {
+    fn change(&mut self, id: TargetId, change: impl FnOnce(&mut TargetEntry<T>)) {
         let Some(entry) = self.entries.get_mut(&id) else {
             return;
         };

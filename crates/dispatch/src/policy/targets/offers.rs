@@ -3,7 +3,7 @@
 use mosec_link::Offer;
 use mosec_types::StageKey;
 
-use super::{Entry, Rank, TargetId, Targets};
+use super::{TargetEntry, TargetId, TargetRank, Targets};
 use crate::policy::affinity;
 
 /// Sorts offers. The number is a hash of the node's name and the stage, so all upstreams prefer the same node.
@@ -11,7 +11,7 @@ pub(super) type OfferKey = (Offer, u32, TargetId);
 
 /// The unfinished parts at one target.
 #[derive(Default)]
-pub(super) struct Parts {
+pub(super) struct SentPartialBatches {
     key: Option<OfferKey>,
     pub(super) requests: usize,
     /// Number of batches that the requests would fill. Each uses a credit.
@@ -74,8 +74,8 @@ impl<T: Clone> Targets<T> {
             })
         };
         let local = self.local.and_then(|id| self.entries.get(&id));
-        let is_idle = |entry: &Entry<T>| entry.rank().is_some_and(|rank| rank != Rank::Busy);
-        let needs_batch = |entry: &Entry<T>| entry.window.offer.is_none() && is_idle(entry);
+        let is_idle = |entry: &TargetEntry<T>| entry.rank().is_some_and(|rank| rank != TargetRank::Busy);
+        let needs_batch = |entry: &TargetEntry<T>| entry.window.offer.is_none() && is_idle(entry);
         let inviting = self.inviting.iter().map(|id| &self.entries[id]);
         if local.is_some_and(is_idle) && inviting.chain(local).any(needs_batch) {
             return None;
@@ -124,7 +124,7 @@ impl<T: Clone> Targets<T> {
     }
 }
 
-impl<T> Entry<T> {
+impl<T> TargetEntry<T> {
     /// Returns how many requests the target may get in parts. Only whole batches use the credits for prefetching.
     fn room_for_part(&self, only_completes: bool) -> usize {
         if self.parts.was_returned || self.paused_until.is_some() {

@@ -11,7 +11,7 @@ use mosec_link::{Demand, Room};
 use mosec_types::StageIndex;
 use tokio::time::Instant;
 
-use super::{Entry, TargetId, Targets};
+use super::{TargetEntry, TargetId, Targets};
 
 /// A demand is refreshed at all nodes only if at most this number have it. Each of the others learns the age and the keys of
 /// the requests with its next batch.
@@ -100,7 +100,7 @@ impl<T: Clone> Targets<T> {
             return;
         }
         let asks_first = self.demands.asks_first;
-        self.change(id, |Entry { known, .. }| {
+        self.change(id, |TargetEntry { known, .. }| {
             known.uncounted.retain(|&(number, _)| number > room.last_batch);
             let sent: usize = known.uncounted.iter().map(|&(_, requests)| requests).sum();
             known.free = match room.requests {
@@ -120,7 +120,7 @@ impl<T: Clone> Targets<T> {
             self.demands.outdated.push(id);
         }
         if self.is_shared(id) {
-            self.change(id, |Entry { known, .. }| {
+            self.change(id, |TargetEntry { known, .. }| {
                 known.uncounted.push_back((number, requests));
                 if let Free::Requests(free) = &mut known.free {
                     *free = free.saturating_sub(requests);
@@ -225,7 +225,7 @@ impl<T: Clone> Targets<T> {
 
     /// Follows a change of a target's window. If it is not shared and open, the node has to ask for the demand again.
     pub(super) fn follow_window(&mut self, id: TargetId) {
-        let is_shared = |entry: &Entry<T>| entry.window.is_shared && entry.is_open();
+        let is_shared = |entry: &TargetEntry<T>| entry.window.is_shared && entry.is_open();
         if self.entries.get(&id).is_some_and(is_shared) {
             self.demands.shared.insert(id);
         } else if self.demands.shared.remove(&id) {
@@ -244,7 +244,7 @@ impl<T: Clone> Targets<T> {
     }
 }
 
-impl<T> Entry<T> {
+impl<T> TargetEntry<T> {
     /// As in [`Targets::room`].
     #[inline]
     pub(super) fn room(&self) -> Option<usize> {

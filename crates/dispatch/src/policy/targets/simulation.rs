@@ -12,7 +12,7 @@ use rand::{Rng as _, SeedableRng as _};
 use tokio::time::Instant;
 
 use super::{TargetId, Targets};
-use crate::policy::batch::{self, Decision, Limits, QueueView};
+use crate::policy::batch::{self, BatchDecision, BatchLimits, QueueView};
 use crate::policy::credit;
 
 const NODES: usize = 1000;
@@ -203,7 +203,7 @@ impl Simulation {
     }
 
     fn send_batches(&mut self, gateway: usize) {
-        let limits = Limits {
+        let limits = BatchLimits {
             max_requests: BATCH_SIZE,
             max_bytes: usize::MAX,
             max_wait: Duration::from_millis(2),
@@ -222,9 +222,9 @@ impl Simulation {
                 ..QueueView::default()
             };
             match batch::decide(view, limits, targets.availability(), self.start + self.now) {
-                Decision::Send => {}
-                Decision::Wait => return,
-                Decision::WaitUntil(due) => {
+                BatchDecision::Send => {}
+                BatchDecision::Wait => return,
+                BatchDecision::WaitUntil(due) => {
                     let due = due - self.start;
                     if std::mem::replace(timer, due) != due {
                         self.add(due, Event::Timer { gateway });

@@ -68,7 +68,7 @@ fn a_waiting_batch_competes_at_few_targets_unless_it_overtakes_jobs() {
         }
         assert_eq!(demands.values().sum::<u32>(), expected);
         // Each node has to report its next free place.
-        assert!(targets.entries.values().all(Entry::is_room_known));
+        assert!(targets.entries.values().all(TargetEntry::is_room_known));
     }
 }
 
@@ -280,7 +280,7 @@ proptest! {
                 Change::Pause => targets.pause(id, later),
                 Change::Resume => targets.resume(later),
             }
-            let loads: Vec<_> = targets.entries.values().map(Entry::load).collect();
+            let loads: Vec<_> = targets.entries.values().map(TargetEntry::load).collect();
             let sum = |field: fn(&Load) -> usize| loads.iter().map(field).sum::<usize>();
             let expected = Load {
                 replicas: sum(|load| load.replicas),

@@ -16,7 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::{Error, Result};
 use crate::location::Servers;
-use crate::sql::progress::Progress;
+use crate::sql::progress::TransferProgress;
 
 /// Time after which the next host is tried too. A server that hangs may still accept connections.
 const HEAD_START: Duration = Duration::from_millis(1500);
@@ -25,7 +25,7 @@ pub(super) const FEW_EVENTS: u64 = 16;
 
 pub(super) struct Session {
     pub(super) client: Client,
-    pub(super) progress: Progress,
+    pub(super) progress: TransferProgress,
     /// Events on the socket during the current command.
     pub(super) events: Arc<AtomicU64>,
     /// Owns the socket. Its errors also reach the client.
@@ -33,7 +33,7 @@ pub(super) struct Session {
 }
 
 /// `transfers` gets the progress of long commands.
-pub(super) async fn connect(servers: Servers, transfers: &Progress) -> Result<Session> {
+pub(super) async fn connect(servers: Servers, transfers: &TransferProgress) -> Result<Session> {
     let read_files = move || (servers.trust.client_config(), servers.with_passwords());
     let (tls, (hosts, advice)) = spawn_blocking(read_files).await.map_err(Error::unavailable)?;
     let mut tls =
@@ -66,10 +66,10 @@ pub(super) async fn connect(servers: Servers, transfers: &Progress) -> Result<Se
 async fn connect_to(
     host: &Config,
     tls: MakeRustlsConnect,
-    transfers: Progress,
+    transfers: TransferProgress,
 ) -> Result<Session, tokio_postgres::Error> {
     let (client, mut socket) = host.connect(tls).await?;
-    let (progress, events) = (Progress::new(), Arc::<AtomicU64>::default());
+    let (progress, events) = (TransferProgress::new(), Arc::<AtomicU64>::default());
     Ok(Session {
         client,
         progress: progress.clone(),

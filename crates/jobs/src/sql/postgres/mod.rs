@@ -13,8 +13,8 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 
 use self::connect::{FEW_EVENTS, Session, connect};
-use super::progress::Progress;
-use super::value::{Row, Statement, Value};
+use super::progress::TransferProgress;
+use super::value::{Row, SqlValue, Statement};
 use crate::error::{Error, Result};
 use crate::location::Servers;
 
@@ -39,7 +39,7 @@ const END_STALLED_WRITER: &str = "SELECT pg_terminate_backend(pid) FROM pg_locks
 pub(super) struct Postgres(Session);
 
 impl Postgres {
-    pub(super) async fn open(servers: Servers, transfers: &Progress) -> Result<Self> {
+    pub(super) async fn open(servers: Servers, transfers: &TransferProgress) -> Result<Self> {
         let session = connect(servers, transfers).await?;
         // A gateway that did not get the lock reconnects. Its user may lack the right for this statement.
         let _ = session.client.batch_execute(END_STALLED_WRITER).await;
@@ -51,7 +51,7 @@ impl Postgres {
     }
 
     /// Returns the progress of the next command.
-    pub(super) fn watch(&self, is_large: bool) -> Progress {
+    pub(super) fn watch(&self, is_large: bool) -> TransferProgress {
         self.0
             .events
             .store(if is_large { FEW_EVENTS } else { 0 }, Ordering::Relaxed);
@@ -99,7 +99,7 @@ impl Postgres {
     }
 
     /// Runs a query in a transaction of its own, with one round trip.
-    pub(super) async fn read(&self, sql: &str, params: &[Value]) -> Result<Vec<Row>> {
+    pub(super) async fn read(&self, sql: &str, params: &[SqlValue]) -> Result<Vec<Row>> {
         // `biased`, because each request is sent when it is first polled.
         let (_, rows, ()) = tokio::try_join!(biased; self.begin_on_primary(BEGIN), self.query(sql, params), self.run("COMMIT"))?;
         Ok(rows)
@@ -126,7 +126,7 @@ impl Postgres {
         Ok(rows.unwrap_or_default())
     }
 
-    pub(super) async fn query(&self, sql: &str, params: &[Value]) -> Result<Vec<Row>> {
+    pub(super) async fn query(&self, sql: &str, params: &[SqlValue]) -> Result<Vec<Row>> {
         let encoded: Vec<_> = params.iter().map(encode).collect();
         let typed: Vec<_> = encoded
             .iter()
@@ -142,22 +142,22 @@ impl Postgres {
     }
 }
 
-fn encode(value: &Value) -> (Box<dyn ToSql + Send + Sync + '_>, Type) {
+fn encode(value: &SqlValue) -> (Box<dyn ToSql + Send + Sync + '_>, Type) {
     match value {
-        Value::Int(number) => (Box::new(*number), Type::INT8),
-        Value::Text(text) => (Box::new(text.as_deref().map(escape)), Type::TEXT),
-        Value::Bytes(bytes) => (Box::new(bytes.as_deref()), Type::BYTEA),
+        SqlValue::Int(number) => (Box::new(*number), Type::INT8),
+        SqlValue::Text(text) => (Box::new(text.as_deref().map(escape)), Type::TEXT),
+        SqlValue::Bytes(bytes) => (Box::new(bytes.as_deref()), Type::BYTEA),
     }
 }
 
 fn decode(row: &tokio_postgres::Row) -> Result<Row> {
     let values = row.columns().iter().enumerate().map(|(index, column)| {
         Ok(match *column.type_() {
-            Type::INT8 => Value::Int(row.try_get(index)?),
-            Type::INT4 => Value::Int(row.try_get::<_, Option<i32>>(index)?.map(i64::from)),
+            Type::INT8 => SqlValue::Int(row.try_get(index)?),
+            Type::INT4 => SqlValue::Int(row.try_get::<_, Option<i32>>(index)?.map(i64::from)),
             Type::BOOL => row.try_get::<_, Option<bool>>(index)?.into(),
             Type::BYTEA => row.try_get::<_, Option<Vec<u8>>>(index)?.into(),
-            _ => Value::Text(row.try_get::<_, Option<&str>>(index)?.map(unescape)),
+            _ => SqlValue::Text(row.try_get::<_, Option<&str>>(index)?.map(unescape)),
         })
     });
     values.collect::<Result<_>>().map(Row)

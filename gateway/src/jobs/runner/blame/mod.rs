@@ -25,7 +25,7 @@ use mosec_types::Revision;
 use mosec_types::peers::Tally;
 use tokio::time::Instant;
 
-pub(super) use self::wait::Clients;
+pub(super) use self::wait::ClientResults;
 use self::wait::{History, Overdue, SuspectWait};
 
 /// Failed runs after which a job is to blame.
@@ -106,7 +106,7 @@ enum Probe {
 
 /// The jobs of a route at this gateway.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct RouteLoad {
+pub(super) struct JobLoad {
     /// Includes the repeats.
     pub(super) running: usize,
     /// No repeat starts while this many jobs run.
@@ -115,7 +115,7 @@ pub(super) struct RouteLoad {
     pub(super) has_backlog: bool,
     /// If so, the last run of a job waits for [`TAKEOVER_TIME`].
     pub(super) is_cluster: bool,
-    pub(super) clients: Clients,
+    pub(super) clients: ClientResults,
     /// The revision that gets all requests. `None` during a rollout.
     pub(super) revision: Option<Revision>,
 }
@@ -295,7 +295,7 @@ impl<T> JobBlame<T> {
     }
 
     /// Returns the suspects that run now. Call [`Self::end_repeat`] for each.
-    pub(super) fn next_repeats(&mut self, load: RouteLoad, now: Instant) -> Vec<(T, Suspect)> {
+    pub(super) fn next_repeats(&mut self, load: JobLoad, now: Instant) -> Vec<(T, Suspect)> {
         let is_overdue = self.check_overdue(load, now);
         let mut started = Vec::new();
         self.is_backed_up = false;
@@ -319,7 +319,7 @@ impl<T> JobBlame<T> {
     }
 
     /// Returns whether the next repeat of a suspect may start, if the route has room.
-    fn is_due(&self, suspect: &Suspect, are_all_overdue: bool, load: &RouteLoad, now: Instant) -> bool {
+    fn is_due(&self, suspect: &Suspect, are_all_overdue: bool, load: &JobLoad, now: Instant) -> bool {
         if suspect.failures == 1 {
             return true;
         }
@@ -331,7 +331,7 @@ impl<T> JobBlame<T> {
     }
 
     /// Returns whether all suspects are overdue. Otherwise, may mark the oldest one as overdue.
-    fn check_overdue(&mut self, load: RouteLoad, now: Instant) -> bool {
+    fn check_overdue(&mut self, load: JobLoad, now: Instant) -> bool {
         let suspects = self.waiting.len() + self.repeating();
         if suspects == 0 {
             self.wait = None;

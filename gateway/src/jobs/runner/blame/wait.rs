@@ -45,7 +45,7 @@ pub(super) enum History {
 
 /// The responses of a revision to requests that are no jobs.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::jobs::runner) struct Clients {
+pub(in crate::jobs::runner) struct ClientResults {
     pub(in crate::jobs::runner) successes: u64,
     pub(in crate::jobs::runner) failures: u64,
     /// Whether all requests run the code of the jobs. Otherwise, a success says nothing about them.
@@ -78,7 +78,7 @@ pub(super) struct SuspectWait {
     /// The start times of the first runs that have failed, and have started after the latest success.
     streak: Vec<Instant>,
     /// The counts at `since` or at the last success of a client, and that time.
-    clients: Option<(Clients, Instant)>,
+    clients: Option<(ClientResults, Instant)>,
     /// How often the result was [`Overdue::OneMore`], and the last time.
     single_repeats: Option<(u32, Instant)>,
     /// Whether all suspects are overdue.
@@ -122,7 +122,7 @@ impl SuspectWait {
     pub(super) fn check(
         &mut self,
         suspects: Option<usize>,
-        clients: Clients,
+        clients: ClientResults,
         input_failure_rate: f64,
         now: Instant,
     ) -> Overdue {
@@ -150,7 +150,7 @@ impl SuspectWait {
         Overdue::OneMore
     }
 
-    fn follow_clients(&mut self, clients: Clients, now: Instant) -> ClientHealth {
+    fn follow_clients(&mut self, clients: ClientResults, now: Instant) -> ClientHealth {
         let (before, changed) = self.clients.get_or_insert((clients, self.since));
         if before.successes != clients.successes || before.failures > clients.failures {
             *before = clients;

@@ -11,7 +11,7 @@ const STEPS_PER_REPORT: usize = 50;
 
 struct Cluster {
     share: Share,
-    gateways: Vec<Usage>,
+    gateways: Vec<LocalKeyUse>,
     /// The latest report of each gateway, as the leader has it.
     reports: Vec<Option<KeyUse>>,
     steps: usize,
@@ -21,7 +21,7 @@ impl Cluster {
     fn new(rate: &str, gateways: u32) -> Self {
         Self {
             share: share(Some(rate), 0, gateways),
-            gateways: (0..gateways).map(|_| Usage::default()).collect(),
+            gateways: (0..gateways).map(|_| LocalKeyUse::default()).collect(),
             reports: vec![None; gateways as usize],
             steps: 0,
         }
@@ -60,15 +60,15 @@ impl Cluster {
         self.gateways[index].set_grants(&self.share, granted, now, now);
     }
 
-    fn request(&mut self, gateway: usize) -> Result<(), Exceeded> {
+    fn request(&mut self, gateway: usize) -> Result<(), ExceededKeyLimit> {
         let arrived = self.now();
         loop {
             let now = self.now();
             let usage = &mut self.gateways[gateway];
             let admission = usage.admit(&self.share, arrived, now);
-            usage.waiting = matches!(admission, Admission::Waits { .. }).into();
+            usage.waiting = matches!(admission, KeyAdmission::Waits { .. }).into();
             self.step();
-            if let Admission::Decided(result) = admission {
+            if let KeyAdmission::Decided(result) = admission {
                 return result;
             }
         }
@@ -151,7 +151,7 @@ fn many_clients_within_the_rate_rarely_wait_for_a_share() {
                 cluster.gateways.iter_mut().for_each(|it| it.waiting = 0);
                 waiting.retain(|&(gateway, arrived)| {
                     let usage = &mut cluster.gateways[gateway];
-                    let Admission::Decided(result) = usage.admit(&cluster.share, arrived, now) else {
+                    let KeyAdmission::Decided(result) = usage.admit(&cluster.share, arrived, now) else {
                         usage.waiting += 1;
                         return true;
                     };
@@ -199,7 +199,7 @@ fn a_client_that_waits_as_it_is_told_is_then_accepted_and_gets_its_rate() {
         let mut results = Vec::new();
         while cluster.now() < length {
             let result = cluster.request(gateways.next().unwrap());
-            if let Err(Exceeded::Rate { retry_after }) = result {
+            if let Err(ExceededKeyLimit::Rate { retry_after }) = result {
                 // The header has whole seconds.
                 cluster.wait_until(cluster.now() + SECOND.mul_f64(retry_after.as_secs_f64().ceil()));
             }

@@ -73,7 +73,7 @@ pub(super) async fn prepare(
 /// If a request crashes the model of vLLM, its server responds with 500 before it exits.
 fn needs_crash_check(route: &Route, request: &Inbound) -> bool {
     let stage = route.pipeline.stage(route.last_stage);
-    request.origin.job.is_some()
+    request.sender.job.is_some()
         || stage.is_some_and(|stage| repeat::may_reach_last_engine(&request.head.headers, stage))
 }
 

@@ -136,7 +136,7 @@ pub(super) fn key_of_new_session(route: &Route, request: &Inbound, id: RequestId
     let text = match route.sessions()? {
         // A page from a browser's cache may send several requests before it has the cookie.
         Sessions::Cookie if has_text(headers, USER_AGENT, "mozilla/") && !is_page_load(route, request) => {
-            let address = headers.get("x-forwarded-for").ok_or(request.origin.peer);
+            let address = headers.get("x-forwarded-for").ok_or(request.sender.peer);
             format!("{address:?}{:?}", headers.get(USER_AGENT))
         }
         _ => id.to_hex(),

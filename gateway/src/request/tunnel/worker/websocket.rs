@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, si
 use tokio::time::{sleep, timeout};
 
 use super::frames::Frames;
-use crate::http::cors::{self, Access};
+use crate::http::cors::{self, CorsAccess};
 use crate::http::response::{self, HttpResponse};
 use crate::request::tunnel::exchange::Exchange;
 use crate::request::tunnel::head::is_upgrade;
@@ -51,9 +51,9 @@ pub(in crate::request) fn refuse_handshake(shared: &Shared, head: &Parts) -> Opt
         return Some(response::as_plain_text(response));
     }
     // Browsers do not apply CORS to WebSockets.
-    let access = Access::of(&shared.config.http.cors_origins, headers);
-    let origin = cors::other_origin(head).filter(|_| matches!(access, None | Some(Access::Denied)))?;
-    shared.failure_log.write_denied_origin(origin);
+    let access = CorsAccess::of(&shared.config.http.cors_origins, headers);
+    let sender = cors::other_origin(head).filter(|_| matches!(access, None | Some(CorsAccess::Denied)))?;
+    shared.failure_log.write_denied_origin(sender);
     Some(cors::denial())
 }
 

@@ -79,7 +79,7 @@ impl Route {
             }
             let updates = u64::from(tick >= self.outage.start) + u64::from(tick >= self.outage.end);
             let revision = Revision(if self.is_update { updates } else { 0 });
-            let load = RouteLoad {
+            let load = JobLoad {
                 running: running.len(),
                 max_running: self.slots,
                 has_backlog: !queue.is_empty(),
@@ -121,10 +121,10 @@ impl Route {
         }
     }
 
-    fn clients(&self, tick: u32) -> Clients {
+    fn clients(&self, tick: u32) -> ClientResults {
         let requests = if self.has_clients { tick } else { 0 };
         let failures = requests.min(self.outage.end).saturating_sub(self.outage.start);
-        Clients {
+        ClientResults {
             successes: ((requests - failures) / SECOND).into(),
             failures: (failures / SECOND).into(),
             are_like_jobs: true,

@@ -13,7 +13,7 @@ struct RouteScenario {
     blame: JobBlame<String>,
     now: Instant,
     revision: Revision,
-    clients: Clients,
+    clients: ClientResults,
     /// The repeats that run, with their start.
     running: BTreeMap<String, (Suspect, Instant)>,
     /// The number of jobs that `fail-new` has created.
@@ -27,7 +27,7 @@ impl Default for RouteScenario {
             blame: JobBlame::new(),
             now: Instant::now(),
             revision: Revision(1),
-            clients: Clients::default(),
+            clients: ClientResults::default(),
             running: BTreeMap::new(),
             created: 0,
             output: Vec::new(),
@@ -93,7 +93,7 @@ impl RouteScenario {
     }
 
     fn start_repeats(&mut self) {
-        let load = RouteLoad {
+        let load = JobLoad {
             running: self.running.len(),
             max_running: 100,
             has_backlog: false,

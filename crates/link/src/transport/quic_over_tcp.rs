@@ -12,11 +12,11 @@ use futures_util::future::BoxFuture;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, ServerConfig, TokioRuntime, UdpPoller};
 
-use super::carrier_window::{MAX_WINDOW_BYTES, PACKET_BYTES};
 use super::close_code::{CloseCode, close};
+use super::delay_window::{MAX_WINDOW_BYTES, PACKET_BYTES};
 use super::packet_stream::{Inbox, Outbox, transfer};
 use super::tcp::LinkTcp;
-use super::tls_stream::Stream;
+use super::tls_stream::TlsConnection;
 
 /// Name of the protocol for TLS. Agents up to release 0.3.0 reject it.
 pub(super) const ALPN: &[u8] = b"mosec-packets/1";
@@ -25,17 +25,21 @@ pub(super) const ALPN: &[u8] = b"mosec-packets/1";
 const MAX_UNSENT_BYTES: usize = 2 * MAX_WINDOW_BYTES as usize;
 
 /// One end of the connection. Packets move only while one of its methods is awaited.
-pub(super) struct Carrier {
+pub(super) struct QuicOverTcp {
     pub(super) endpoint: Endpoint,
     pub(super) tcp: Arc<LinkTcp>,
     /// Completes with the cause when the connection has failed.
     transfer: BoxFuture<'static, String>,
 }
 
-impl Carrier {
-    pub(super) fn new(stream: Stream, peer: SocketAddr, server: Option<ServerConfig>) -> io::Result<Self> {
+impl QuicOverTcp {
+    pub(super) fn new(
+        stream: TlsConnection,
+        peer: SocketAddr,
+        server: Option<ServerConfig>,
+    ) -> io::Result<Self> {
         let (to_quinn, inbox) = Inbox::new();
-        let socket = Arc::new(CarrierSocket {
+        let socket = Arc::new(QuicOverTcpSocket {
             peer,
             inbox,
             outbox: Outbox::default(),
@@ -50,12 +54,12 @@ impl Carrier {
             Box::pin(async move { transfer(stream, peer, PACKET_BYTES, &to_quinn, &socket.outbox).await });
         Ok(Self {
             endpoint,
-            tcp: Arc::new(LinkTcp::for_carrier()),
+            tcp: Arc::new(LinkTcp::for_quic_over_tcp()),
             transfer,
         })
     }
 
-    /// Moves packets until `handshake` completes. After an error, the carrier must be dropped.
+    /// Moves packets until `handshake` completes. After an error, the QUIC-over-TCP connection must be dropped.
     pub(super) async fn during<T>(&mut self, handshake: impl Future<Output = T>) -> io::Result<T> {
         tokio::select! {
             result = handshake => Ok(result),
@@ -86,7 +90,7 @@ impl Carrier {
             () = ended => return,
         };
         if quic.close_reason().is_none() {
-            self.tcp.carrier_failure.get_or_init(|| failure);
+            self.tcp.quic_over_tcp_failure.get_or_init(|| failure);
             close(&quic, CloseCode::Interrupted);
         }
     }
@@ -94,13 +98,13 @@ impl Carrier {
 
 /// The queues between quinn and the connection.
 #[derive(Debug)]
-struct CarrierSocket {
+struct QuicOverTcpSocket {
     peer: SocketAddr,
     inbox: Inbox,
     outbox: Outbox,
 }
 
-impl AsyncUdpSocket for CarrierSocket {
+impl AsyncUdpSocket for QuicOverTcpSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         Box::pin(AlwaysWritable)
     }

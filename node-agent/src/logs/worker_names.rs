@@ -7,7 +7,7 @@ use mosec_types::{NodeId, PipelineName};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
-use super::store::ReplicaKey;
+use super::store::LogKey;
 
 /// Maximum size of a message after escaping. With the names, a line stays below 16 KiB, at which container runtimes split it.
 const MESSAGE_BYTES: usize = 15 * 1024;
@@ -26,15 +26,15 @@ pub(super) enum Style {
 
 /// The names of a worker.
 #[derive(Debug)]
-pub(super) struct Origin {
+pub(super) struct WorkerNames {
     /// Start of a line of text, such as `ocr/read/1@gpu-3 r12 | `.
     prefix: String,
     /// Members of a JSON object, without its braces.
     members: String,
 }
 
-impl Origin {
-    pub(super) fn new((key, id): ReplicaKey, pipeline: &PipelineName, stage: &str, node: &NodeId) -> Self {
+impl WorkerNames {
+    pub(super) fn new((key, id): LogKey, pipeline: &PipelineName, stage: &str, node: &NodeId) -> Self {
         let revision = key.revision;
         let values = [
             pipeline.to_string(),
@@ -163,7 +163,7 @@ mod tests {
         let replica = (crate::tests::key(12, 0), ReplicaId(1));
         let (pipeline, node) = (PipelineName::new("ocr").unwrap(), NodeId::new("gpu-3").unwrap());
         let mut out = String::new();
-        Origin::new(replica, &pipeline, "read", &node).write(
+        WorkerNames::new(replica, &pipeline, "read", &node).write(
             &mut out,
             style,
             OutputStream::Stderr,

@@ -18,7 +18,7 @@ const PAUSE_PER_BATCH: Duration = Duration::from_millis(20);
 /// Round trips of two visits, including their waits for other writers. The queue must also last for these.
 const ROUND_TRIPS: u32 = 60;
 
-pub(super) struct Pace {
+pub(super) struct FeedPolicy {
     pub(super) due: Instant,
     pause: Duration,
     /// The time of the last visit, and the number of lines that had finished.
@@ -30,7 +30,7 @@ pub(super) struct Pace {
     pub(super) round_trip: Duration,
 }
 
-impl Pace {
+impl FeedPolicy {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             due: now,
@@ -61,11 +61,11 @@ impl Pace {
     }
 
     /// `open`: the number of batches that share the visits with this one.
-    pub(super) fn visited(&mut self, progress: Progress, open: u32, now: Instant) {
+    pub(super) fn visited(&mut self, progress: BulkProgress, open: u32, now: Instant) {
         self.pause = match progress {
-            Progress::None => (self.pause * 2).clamp(MIN_PAUSE, MAX_PAUSE.max(PAUSE_PER_BATCH * open)),
-            Progress::CaughtUp => MIN_PAUSE,
-            Progress::HasMore => Duration::ZERO,
+            BulkProgress::None => (self.pause * 2).clamp(MIN_PAUSE, MAX_PAUSE.max(PAUSE_PER_BATCH * open)),
+            BulkProgress::CaughtUp => MIN_PAUSE,
+            BulkProgress::HasMore => Duration::ZERO,
         };
         self.due = now + self.pause;
     }
@@ -80,7 +80,7 @@ pub(super) fn pause_until(due: Option<Instant>, now: Instant) -> Duration {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Progress {
+pub(super) enum BulkProgress {
     None,
     CaughtUp,
     HasMore,
@@ -93,18 +93,18 @@ mod tests {
     #[test]
     fn the_first_lines_fill_all_slots() {
         let now = Instant::now();
-        assert!(Pace::new(now).wanted(0, 256, 0, now) >= 256);
+        assert!(FeedPolicy::new(now).wanted(0, 256, 0, now) >= 256);
     }
 
     #[test]
     fn the_visits_of_waiting_batches_do_not_grow_with_their_number() {
         for open in [1, 100, 2000] {
             let start = Instant::now();
-            let mut paces = Vec::from_iter((0..open).map(|_| Pace::new(start)));
+            let mut paces = Vec::from_iter((0..open).map(|_| FeedPolicy::new(start)));
             let (mut now, mut late_visits) = (start, 0);
             while now < start + Duration::from_secs(300) {
                 for pace in paces.iter_mut().filter(|pace| pace.due <= now) {
-                    pace.visited(Progress::None, open, now);
+                    pace.visited(BulkProgress::None, open, now);
                     late_visits += u32::from(now >= start + Duration::from_secs(100));
                 }
                 let pause = pause_until(paces.iter().map(|pace| pace.due).min(), now);
@@ -119,7 +119,7 @@ mod tests {
     fn a_steady_route_needs_few_refills_and_never_runs_dry() {
         for (rate, max_refills) in [(1, 4), (100, 120), (400, 240), (3000, 1200), (12_000, 1200)] {
             let start = Instant::now();
-            let (mut pace, mut fed, mut finished, mut refills) = (Pace::new(start), 0, 0, 0);
+            let (mut pace, mut fed, mut finished, mut refills) = (FeedPolicy::new(start), 0, 0, 0);
             for millis in 0..70_000 {
                 let (now, is_steady) = (start + Duration::from_millis(millis), millis >= 10_000);
                 finished = fed.min(finished + rate * (millis + 1) / 1000 - rate * millis / 1000);
@@ -130,10 +130,10 @@ mod tests {
                 }
                 let wanted = pace.wanted(finished, 16, queued, now);
                 if pace.can_postpone(wanted, queued) {
-                    pace.visited(Progress::None, 1, now);
+                    pace.visited(BulkProgress::None, 1, now);
                 } else {
                     (fed, refills) = (fed + wanted, refills + u32::from(is_steady));
-                    pace.visited(Progress::CaughtUp, 1, now);
+                    pace.visited(BulkProgress::CaughtUp, 1, now);
                 }
             }
             assert!(refills <= max_refills, "{rate}/s: {refills}");
@@ -143,7 +143,7 @@ mod tests {
     #[test]
     fn the_queue_outlasts_the_visits_to_a_distant_store() {
         let (start, mut finished, mut queued) = (Instant::now(), 0, 0);
-        let mut pace = Pace::new(start);
+        let mut pace = FeedPolicy::new(start);
         pace.round_trip = Duration::from_millis(80);
         for visit in 0..40 {
             queued += pace.wanted(finished, 1, queued, start + pace.round_trip * 30 * visit);
@@ -155,9 +155,9 @@ mod tests {
     #[test]
     fn mixed_batches_and_unfinished_steps_are_not_postponed() {
         let now = Instant::now();
-        let mut paces = [(); 3].map(|()| Pace::new(now));
+        let mut paces = [(); 3].map(|()| FeedPolicy::new(now));
         paces[1].is_mixed = true;
-        paces[2].visited(Progress::HasMore, 1, now);
+        paces[2].visited(BulkProgress::HasMore, 1, now);
         assert_eq!(paces.map(|pace| pace.can_postpone(1, 50)), [true, false, false]);
     }
 
@@ -165,7 +165,7 @@ mod tests {
     fn the_queue_follows_the_rate_of_the_route() {
         for lines_per_visit in [1, 7, 100, 3000] {
             let start = Instant::now();
-            let (mut pace, mut finished, mut queued) = (Pace::new(start), 0, 0);
+            let (mut pace, mut finished, mut queued) = (FeedPolicy::new(start), 0, 0);
             for visit in 0..200 {
                 queued += pace.wanted(finished, 0, queued, start + MIN_PAUSE * visit);
                 assert!(queued <= MAX_QUEUED.min(lines_per_visit * 22));

@@ -21,9 +21,9 @@ const QUEUE_TIME: Duration = Duration::from_millis(50);
 
 /// Size of the window in bytes.
 #[derive(Clone)]
-pub(super) struct CarrierWindow(u64);
+pub(super) struct DelayWindow(u64);
 
-impl CarrierWindow {
+impl DelayWindow {
     pub(super) const INITIAL: Self = Self(2 * MIN_WINDOW_BYTES);
 
     /// Within a round trip, the window at most doubles or halves.
@@ -39,13 +39,13 @@ impl CarrierWindow {
     }
 }
 
-impl ControllerFactory for CarrierWindow {
+impl ControllerFactory for DelayWindow {
     fn build(self: Arc<Self>, _: Instant, _: u16) -> Box<dyn Controller> {
         self.clone_box()
     }
 }
 
-impl Controller for CarrierWindow {
+impl Controller for DelayWindow {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.adjust(
             bytes,
@@ -94,7 +94,7 @@ mod tests {
             // From 1 to 256 Mbit/s.
             let per_packet = Duration::from_micros(64_000 >> random.random_range(0..=8u32));
             let shortest = Duration::from_millis(random.random_range(0..100));
-            let (mut window, mut in_transit) = (CarrierWindow::INITIAL, VecDeque::new());
+            let (mut window, mut in_transit) = (DelayWindow::INITIAL, VecDeque::new());
             let (mut now, mut line_is_free) = (Duration::ZERO, Duration::ZERO);
             for _ in 0..PACKETS {
                 while (in_transit.len() as u64 + 1) * bytes < window.0 {

@@ -16,29 +16,29 @@ use tracing::debug;
 use super::config::IDLE_TIMEOUT;
 use super::loopback::MAX_LOOPBACK_PACKET_BYTES;
 use super::packet_stream::{Outbox, ToQuinn, transfer};
-use super::tls_stream::Stream;
+use super::tls_stream::TlsConnection;
 
 /// Name of the protocol for TLS. Agents up to release 0.3.0 reject it.
 pub(super) const ALPN: &[u8] = b"mosec-detour/1";
-/// Distinguishes the address of a detour from a UDP address with the same port. No interface has this index.
+/// Distinguishes the address of a TCP fallback from a UDP address with the same port. No interface has this index.
 const SCOPE_ID: u32 = u32::MAX;
 /// Further packets are lost, as at a router. The links keep the congestion control for UDP, which only slows down after a loss.
 const MAX_UNSENT_BYTES: usize = 256 * 1024;
 
-/// The detours of one UDP socket.
+/// The TCP fallbacks of one UDP socket.
 #[derive(Debug)]
-pub(super) struct Detours {
+pub(super) struct TcpFallbacks {
     to_quinn: ToQuinn,
-    open: RwLock<HashMap<SocketAddr, Arc<Detour>>>,
+    open: RwLock<HashMap<SocketAddr, Arc<TcpFallback>>>,
 }
 
 #[derive(Debug)]
-struct Detour {
+struct TcpFallback {
     outbox: Outbox,
     last_sent: Mutex<Instant>,
 }
 
-impl Detours {
+impl TcpFallbacks {
     pub(super) fn new(to_quinn: ToQuinn) -> Self {
         Self {
             to_quinn,
@@ -53,38 +53,38 @@ impl Detours {
     /// Takes the packets if they must not use UDP, and returns whether it has.
     pub(super) fn divert(&self, transmit: &Transmit) -> bool {
         let open = self.open.read();
-        let Some(detour) = open.get(&transmit.destination) else {
-            return is_detour(transmit.destination);
+        let Some(fallback) = open.get(&transmit.destination) else {
+            return is_fallback(transmit.destination);
         };
-        detour.outbox.push(transmit, MAX_UNSENT_BYTES);
-        *detour.last_sent.lock() = Instant::now();
+        fallback.outbox.push(transmit, MAX_UNSENT_BYTES);
+        *fallback.last_sent.lock() = Instant::now();
         true
     }
 
-    /// Uses `stream` for all links to `peer`, unless they already have a detour. If it fails, they try UDP again.
+    /// Uses `stream` for all links to `peer`, unless they already have a TCP fallback. If it fails, they try UDP again.
     ///
     /// It stays open until the last of these links has ended, or until `end` completes.
     pub(super) fn start(
         self: Arc<Self>,
-        stream: Stream,
+        stream: TlsConnection,
         peer: SocketAddr,
         end: impl Future<Output = ()> + Send + 'static,
     ) {
-        let detour = Arc::new(Detour {
+        let fallback = Arc::new(TcpFallback {
             outbox: Outbox::default(),
             last_sent: Mutex::new(Instant::now()),
         });
         match self.open.write().entry(peer) {
-            Entry::Vacant(entry) => entry.insert(detour.clone()),
+            Entry::Vacant(entry) => entry.insert(fallback.clone()),
             Entry::Occupied(_) => return,
         };
         // The task needs no owner, because it ends after the links.
         tokio::spawn(async move {
             tokio::select! {
-                cause = transfer(stream, peer, MAX_LOOPBACK_PACKET_BYTES, &self.to_quinn, &detour.outbox) => {
-                    debug!(%peer, cause, "detour has ended");
+                cause = transfer(stream, peer, MAX_LOOPBACK_PACKET_BYTES, &self.to_quinn, &fallback.outbox) => {
+                    debug!(%peer, cause, "fallback has ended");
                 }
-                () = detour.until_unused() => {}
+                () = fallback.until_unused() => {}
                 () = end => {}
             }
             self.open.write().remove(&peer);
@@ -92,7 +92,7 @@ impl Detours {
     }
 }
 
-impl Detour {
+impl TcpFallback {
     /// Completes when no packet has been sent for longer than a link survives.
     async fn until_unused(&self) {
         let deadline = || *self.last_sent.lock() + IDLE_TIMEOUT;
@@ -102,7 +102,7 @@ impl Detour {
     }
 }
 
-/// Returns the address under which an agent knows the detour of a TCP connection from `peer`.
+/// Returns the address under which an agent knows the TCP fallback of a TCP connection from `peer`.
 pub(super) fn address_of(peer: SocketAddr) -> SocketAddr {
     let ip = match peer.ip() {
         IpAddr::V4(ip) => ip.to_ipv6_mapped(),
@@ -112,6 +112,6 @@ pub(super) fn address_of(peer: SocketAddr) -> SocketAddr {
 }
 
 /// Returns whether an address is a result of [`address_of`].
-pub(super) fn is_detour(peer: SocketAddr) -> bool {
+pub(super) fn is_fallback(peer: SocketAddr) -> bool {
     matches!(peer, SocketAddr::V6(peer) if peer.scope_id() == SCOPE_ID)
 }

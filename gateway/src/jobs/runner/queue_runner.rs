@@ -1,4 +1,4 @@
-//! The task that runs the jobs of one queue. It carries out the plans of [`Pace`] and [`JobBlame`].
+//! The task that runs the jobs of one queue. It carries out the plans of [`ClaimPolicy`] and [`JobBlame`].
 
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
@@ -16,12 +16,12 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::attempt::{self, End, Evidence, RETRY_PAUSE};
-use super::blame::{Clients, ErrorScope, JobBlame, JobRun, RouteLoad, Suspect};
+use super::blame::{ClientResults, ErrorScope, JobBlame, JobLoad, JobRun, Suspect};
 use super::capacity;
-use super::pace::{Capacity, Counts, Held, Pace};
-use super::send::Repeat;
+use super::claim_policy::{ClaimPolicy, ClaimedJobs, JobCounts, RouteCapacity};
+use super::send::RepeatRouting;
 use crate::jobs::failure;
-use crate::jobs::queue::Queue;
+use crate::jobs::queue::JobQueue;
 use crate::metrics::jobs::JobMetrics;
 use crate::shared::Shared;
 
@@ -29,12 +29,12 @@ use crate::shared::Shared;
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// Time after which a job that has not started returns to the store, for other gateways.
 const MAX_READY_TIME: Duration = SHORT.saturating_mul(2);
-/// A lane that was not woken for this long has no queued jobs. The runner reads the backlog four times meanwhile.
+/// A queue runner that was not woken for this long has no queued jobs. The runner reads the backlog four times meanwhile.
 const BACKLOG_MEMORY: Duration = Duration::from_secs(1);
 /// Minimum time between two questions whether a batch has succeeded at another gateway, or before a restart.
 const LOOKUP_PAUSE: Duration = Duration::from_millis(500);
 
-/// The parts that all lanes share.
+/// The parts that all queue runners share.
 pub(super) struct Common {
     pub(super) shared: Arc<Shared>,
     pub(super) store: Store,
@@ -42,7 +42,7 @@ pub(super) struct Common {
     pub(super) abort: CancellationToken,
 }
 
-/// The counts that a lane and the runner exchange.
+/// The counts that a queue runner and the runner exchange.
 #[derive(Default)]
 pub(super) struct Figures {
     pub(super) other_runners: Mutex<OtherRunners>,
@@ -50,7 +50,7 @@ pub(super) struct Figures {
     pub(super) suspects: AtomicUsize,
 }
 
-/// A job that has left the lane for its pipeline.
+/// A job that has left the queue runner for its pipeline.
 struct Started {
     claim: Claim,
     /// Set for a repeat.
@@ -59,17 +59,17 @@ struct Started {
     has_batch_succeeded: bool,
 }
 
-pub(super) struct Lane {
+pub(super) struct QueueRunner {
     common: Arc<Common>,
-    queue: Queue,
+    queue: JobQueue,
     metrics: Arc<JobMetrics>,
     figures: Arc<Figures>,
-    pace: Pace,
+    claim_policy: ClaimPolicy,
     blame: JobBlame<Claim>,
     /// Claimed jobs that have not started, with the time of their claim.
     singles: VecDeque<(Claim, Instant)>,
     lines: VecDeque<(Claim, Instant)>,
-    running: Counts,
+    running: JobCounts,
     /// Size of the bodies of the claimed jobs, and of the results that wait for the store.
     bytes: usize,
     may_have_work: bool,
@@ -83,10 +83,10 @@ pub(super) struct Lane {
     writes: JoinSet<usize>,
 }
 
-impl Lane {
+impl QueueRunner {
     pub(super) fn new(
         common: Arc<Common>,
-        queue: Queue,
+        queue: JobQueue,
         metrics: Arc<JobMetrics>,
         figures: Arc<Figures>,
     ) -> Self {
@@ -95,11 +95,11 @@ impl Lane {
             queue,
             metrics,
             figures,
-            pace: Pace::default(),
+            claim_policy: ClaimPolicy::default(),
             blame: JobBlame::new(),
             singles: VecDeque::new(),
             lines: VecDeque::new(),
-            running: Counts::default(),
+            running: JobCounts::default(),
             bytes: 0,
             may_have_work: false,
             woken_at: Instant::now(),
@@ -155,27 +155,28 @@ impl Lane {
         }
     }
 
-    fn held(&self) -> Held {
-        let ready = Counts {
+    fn held(&self) -> ClaimedJobs {
+        let ready = JobCounts {
             singles: self.singles.len(),
             lines: self.lines.len(),
         };
-        Held {
+        ClaimedJobs {
             ready,
             running: self.running,
             ended: self.writes.len(),
         }
     }
 
-    fn capacity(&mut self, now: Instant) -> Option<Capacity> {
+    fn capacity(&mut self, now: Instant) -> Option<RouteCapacity> {
         let router = &self.common.shared.router;
         if now < self.paused_until {
             return None;
         }
         let route = self.queue.route(&router.routes.load())?;
-        self.pace
+        self.claim_policy
             .record_responses(route.metrics.responses_to_clients(), now);
-        self.pace.record_round_trip(self.common.store.round_trip());
+        self.claim_policy
+            .record_round_trip(self.common.store.round_trip());
         let others = *self.figures.other_runners.lock();
         capacity::of(router, &route, others)
     }
@@ -194,7 +195,7 @@ impl Lane {
         if !self.blame.admits_jobs(capacity.slots) {
             return;
         }
-        let plan = self.pace.decide(&capacity, self.held(), now);
+        let plan = self.claim_policy.decide(&capacity, self.held(), now);
         let singles = self.singles.drain(..plan.start.singles);
         for (claim, _) in Vec::from_iter(singles.chain(self.lines.drain(..plan.start.lines))) {
             self.start(claim, None, now);
@@ -220,15 +221,17 @@ impl Lane {
         }
     }
 
-    fn start_repeats(&mut self, capacity: &Capacity, now: Instant) {
+    fn start_repeats(&mut self, capacity: &RouteCapacity, now: Instant) {
         let route = self.queue.route(&self.common.shared.router.routes.load());
-        let load = RouteLoad {
+        let load = JobLoad {
             running: self.running.total(),
-            max_running: self.pace.limit_for_repeats(capacity, self.running.total(), now),
-            clients: route.as_ref().map_or_else(Clients::default, |it| {
+            max_running: self
+                .claim_policy
+                .limit_for_repeats(capacity, self.running.total(), now),
+            clients: route.as_ref().map_or_else(ClientResults::default, |it| {
                 let (own, others) = (it.metrics.clients(), *it.metrics.traffic.other_clients.lock());
                 let failures = own.errors + others.errors;
-                Clients {
+                ClientResults {
                     successes: (own.requests + others.requests).saturating_sub(failures),
                     failures,
                     are_like_jobs: it.pipeline.routes.len() == 1 && !it.is_engine(),
@@ -248,7 +251,7 @@ impl Lane {
     fn start(&mut self, claim: Claim, record: Option<Suspect>, at: Instant) {
         *self.running_like(&claim) += 1;
         let common = self.common.clone();
-        let repeat = record.map(|record| Repeat {
+        let repeat = record.map(|record| RepeatRouting {
             failed: record.revision,
             working: self.blame.working_revision(),
             is_likely_bad: self.blame.is_likely_bad(&record, at),
@@ -260,7 +263,7 @@ impl Lane {
         self.attempts.spawn(async move {
             let has_batch_succeeded = looks_up && has_batch_succeeded(&common.store, &claim).await;
             let run = attempt::run(&common.shared, &common.store, &claim, repeat, &common.abort);
-            // A defect must not cost the lane a slot.
+            // A defect must not cost the queue runner a slot.
             let end = AssertUnwindSafe(run).catch_unwind().await;
             let end = end.unwrap_or(End::Requeued(Retry::Failed));
             (
@@ -298,7 +301,7 @@ impl Lane {
                 None => self.singles.push_back((claim, now)),
             }
         }
-        if has_repetition && self.pace.record_repetition(now) {
+        if has_repetition && self.claim_policy.record_repetition(now) {
             self.return_unstarted(Duration::ZERO);
         }
     }
@@ -323,7 +326,7 @@ impl Lane {
             return self.blame.keep(claim, record);
         }
         if let End::Finished(..) = end {
-            self.pace.record_attempt(time, Instant::now());
+            self.claim_policy.record_attempt(time, Instant::now());
             self.metrics.wait.observe(claim.waited.as_secs_f64());
             self.metrics.run.observe(time.as_secs_f64());
         }

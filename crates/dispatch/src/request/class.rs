@@ -1,4 +1,4 @@
-//! Hot path. The origin of a request, by which queues order it, and its form on a link.
+//! Hot path. The class of a request, by which queues order it, and its form on a link.
 
 use std::num::NonZeroU32;
 
@@ -15,7 +15,7 @@ const LIKELY_BAD: &str = "likely-bad";
 
 /// Where a request comes from. Later stages and calls inherit it. The default is a client without an API key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Origin {
+pub struct QueueClass {
     /// Hash of the name of the API key.
     pub key: Option<NonZeroU32>,
     pub is_job: bool,
@@ -23,12 +23,12 @@ pub struct Origin {
     pub is_repeat: bool,
     /// Whether this is a repeat, and the latest jobs that failed have done so on each replica that they tried.
     pub is_likely_bad: bool,
-    pub call: Option<CallOrigin>,
+    pub call: Option<CallClass>,
 }
 
 /// The request for which a stage makes a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CallOrigin {
+pub struct CallClass {
     pub caller: StageIndex,
     /// When this node began the request.
     pub began: Instant,
@@ -36,7 +36,7 @@ pub struct CallOrigin {
     pub is_follow_up: bool,
 }
 
-impl Origin {
+impl QueueClass {
     pub const JOB: Self = Self {
         key: None,
         is_job: true,
@@ -45,7 +45,7 @@ impl Origin {
         call: None,
     };
 
-    /// Returns the origin of a client. `key_name`: the name of its API key.
+    /// Returns the class of a client. `key_name`: the name of its API key.
     pub fn client(key_name: Option<&str>) -> Self {
         Self {
             key: key_name.and_then(|name| NonZeroU32::new(SipHasher13::new().hash(name.as_bytes()) as u32)),
@@ -53,9 +53,9 @@ impl Origin {
         }
     }
 
-    /// Returns the origin of a call that a request with this origin makes. The arguments are as in [`CallOrigin`].
+    /// Returns the class of a call that a request with this class makes. The arguments are as in [`CallClass`].
     pub fn of_call(self, caller: StageIndex, began: Instant, is_follow_up: bool) -> Self {
-        let call = CallOrigin {
+        let call = CallClass {
             caller,
             began: self.call.map_or(began, |outer| outer.began),
             is_follow_up: is_follow_up || self.call.is_some_and(|outer| outer.is_follow_up),
@@ -66,7 +66,7 @@ impl Origin {
         }
     }
 
-    /// Reads the origin of a request that arrives now.
+    /// Reads the class of a request that arrives now.
     #[inline]
     pub fn from_headers(headers: &[u8], now: Instant) -> Self {
         if !Fact::may_be_in(headers) {
@@ -79,7 +79,7 @@ impl Origin {
             is_job,
             is_repeat: repeat.is_some(),
             is_likely_bad: repeat == Some(LIKELY_BAD.as_bytes()),
-            call: Fact::Caller.find_number(headers).map(|caller| CallOrigin {
+            call: Fact::Caller.find_number(headers).map(|caller| CallClass {
                 caller: StageIndex(caller),
                 began: now,
                 is_follow_up: Fact::FollowUp.is_in(headers),
@@ -87,7 +87,7 @@ impl Origin {
         }
     }
 
-    /// Returns the headers for a link. If the origin does not fit, it is left out, which only affects the order.
+    /// Returns the headers for a link. If the class does not fit, it is left out, which only affects the order.
     pub(crate) fn add_to_headers(&self, headers: &Bytes) -> Bytes {
         let mut added = Vec::new();
         if self.is_job && !Fact::Job.is_in(headers) {

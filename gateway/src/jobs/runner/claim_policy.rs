@@ -18,7 +18,7 @@ const MAX_AHEAD: u128 = 512;
 const CLAIM_ROUND_TRIPS: u32 = 20;
 /// If a claim takes this long, replicas lose too much time while they wait for [`MIN_STREAK`].
 const SLOW_CLAIM: Duration = Duration::from_millis(400);
-/// Longest job behind which others then wait. They must start before their lane returns them to the store.
+/// Longest job behind which others then wait. They must start before their queue runner returns them to the store.
 const MAX_WAIT: Duration = Duration::from_secs(3);
 /// Time after a client's request during which no second round of jobs waits in front of the replicas.
 const CLIENT_MEMORY: Duration = Duration::from_secs(10);
@@ -27,7 +27,7 @@ const CLIENT_MEMORY_ATTEMPTS: u32 = 2000;
 
 /// The capacity of a route, in requests.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Capacity {
+pub(super) struct RouteCapacity {
     /// Requests that all replicas process at a time.
     pub(super) slots: usize,
     /// The slots that are ready and that this gateway may use.
@@ -54,7 +54,7 @@ pub(super) struct Capacity {
     pub(super) is_saturated: bool,
 }
 
-impl Capacity {
+impl RouteCapacity {
     /// Returns this gateway's part of a number of jobs, in whole batches.
     fn share_of(&self, jobs: usize) -> usize {
         self.share_in_steps(jobs, self.batch.max(self.later_batch))
@@ -87,12 +87,12 @@ impl Capacity {
 
 /// Numbers of single jobs, and of lines of bulk work.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Counts {
+pub(super) struct JobCounts {
     pub(super) singles: usize,
     pub(super) lines: usize,
 }
 
-impl Counts {
+impl JobCounts {
     pub(super) fn total(self) -> usize {
         self.singles + self.lines
     }
@@ -100,16 +100,16 @@ impl Counts {
 
 /// The jobs that this gateway has claimed.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Held {
-    pub(super) ready: Counts,
-    pub(super) running: Counts,
+pub(super) struct ClaimedJobs {
+    pub(super) ready: JobCounts,
+    pub(super) running: JobCounts,
     /// Jobs whose result is not stored yet.
     pub(super) ended: usize,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Plan {
-    pub(super) start: Counts,
+pub(super) struct ClaimPlan {
+    pub(super) start: JobCounts,
     pub(super) claim: usize,
     /// The part of `claim` that may be lines.
     pub(super) claim_lines: usize,
@@ -118,7 +118,7 @@ pub(super) struct Plan {
 }
 
 /// The number of further jobs that this gateway may have.
-struct Room {
+struct ClaimRoom {
     /// Jobs that may start now.
     free: usize,
     /// Jobs that are claimed in addition.
@@ -130,7 +130,7 @@ struct Room {
 
 /// The recent attempts and clients of a route.
 #[derive(Debug, Default)]
-pub(super) struct Pace {
+pub(super) struct ClaimPolicy {
     streak: usize,
     mean: Duration,
     claim_time: Duration,
@@ -141,7 +141,7 @@ pub(super) struct Pace {
     last_client: Option<Instant>,
 }
 
-impl Pace {
+impl ClaimPolicy {
     pub(super) fn record_attempt(&mut self, time: Duration, now: Instant) {
         let continues = time < SHORT && is_within(self.last_end, SHORT, now);
         (self.streak, self.mean) = if continues {
@@ -169,7 +169,7 @@ impl Pace {
         }
     }
 
-    pub(super) fn decide(&self, capacity: &Capacity, held: Held, now: Instant) -> Plan {
+    pub(super) fn decide(&self, capacity: &RouteCapacity, held: ClaimedJobs, now: Instant) -> ClaimPlan {
         let room = self.room(capacity, held.running.total(), now);
         let free_for_lines = capacity
             .max_lines()
@@ -181,8 +181,8 @@ impl Pace {
             true => (room.free + room.ahead).saturating_sub(held.ready.total()),
             false => 0,
         };
-        Plan {
-            start: Counts { singles, lines },
+        ClaimPlan {
+            start: JobCounts { singles, lines },
             claim,
             claim_lines: claim.min((free_for_lines + room.ahead).saturating_sub(held.ready.lines)),
             max_claimed: room.max_claimed,
@@ -190,7 +190,7 @@ impl Pace {
     }
 
     /// Returns the number of running jobs at which no repeat starts. Repeats leave at least as much room to clients as lines.
-    pub(super) fn limit_for_repeats(&self, capacity: &Capacity, running: usize, now: Instant) -> usize {
+    pub(super) fn limit_for_repeats(&self, capacity: &RouteCapacity, running: usize, now: Instant) -> usize {
         match capacity.parallel {
             // The other gateways may use all places except that of the suspect.
             Some(_) if capacity.runners > 1 => 1,
@@ -198,7 +198,7 @@ impl Pace {
         }
     }
 
-    fn room(&self, capacity: &Capacity, running: usize, now: Instant) -> Room {
+    fn room(&self, capacity: &RouteCapacity, running: usize, now: Instant) -> ClaimRoom {
         let is_short = self.streak >= MIN_STREAK && is_within(self.last_end, SHORT, now);
         // A second round would double the time of longer jobs, and those behind it would return to the store.
         let is_short = is_short && (self.mean < SHORT / 4 || !self.hides_slow_claims(now));
@@ -209,7 +209,7 @@ impl Pace {
         }
     }
 
-    fn may_claim_ahead(&self, capacity: &Capacity, now: Instant) -> bool {
+    fn may_claim_ahead(&self, capacity: &RouteCapacity, now: Instant) -> bool {
         let may_lose_attempt = capacity.may_repeat && !is_within(self.last_repetition, SHORT, now);
         may_lose_attempt && capacity.parallel.is_none() && !capacity.is_saturated
     }
@@ -219,10 +219,10 @@ impl Pace {
     }
 
     /// Jobs start like long ones, but the rounds that end during a claim are claimed ahead.
-    fn room_for_slow_claims(&self, capacity: &Capacity, running: usize) -> Room {
+    fn room_for_slow_claims(&self, capacity: &RouteCapacity, running: usize) -> ClaimRoom {
         let round = capacity.share_of(capacity.slots).min(capacity.usable);
         let ahead = (1 + self.jobs_during(self.claim_time, round)).next_multiple_of(round.max(1));
-        Room {
+        ClaimRoom {
             ahead,
             max_ended: round + ahead,
             max_claimed: None,
@@ -235,7 +235,7 @@ impl Pace {
     }
 
     /// A batch starts as soon as one place is free, because the jobs that a client has displaced wait for it at their node.
-    fn room_for_short_jobs(&self, capacity: &Capacity, running: usize, now: Instant) -> Room {
+    fn room_for_short_jobs(&self, capacity: &RouteCapacity, running: usize, now: Instant) -> ClaimRoom {
         let round = capacity.share_of(capacity.slots).min(capacity.usable);
         let wanted = capacity.share_of(capacity.slots + self.waiting_jobs(capacity, now));
         let limit = wanted.min(round + round.min(capacity.queue / 2));
@@ -243,7 +243,7 @@ impl Pace {
         let for_claims = self.jobs_during(self.claim_time * 3 / 2, limit);
         let ahead = round + self.jobs_during(AHEAD_TIME, round) + for_claims;
         let free = limit.saturating_sub(running);
-        Room {
+        ClaimRoom {
             free: match running > 0 && capacity.queue >= 2 * capacity.batch {
                 true => free.next_multiple_of(capacity.batch),
                 false => capacity.cut_to_batches(free, running),
@@ -255,7 +255,7 @@ impl Pace {
     }
 
     /// Returns how many short jobs of all gateways should wait in front of busy replicas.
-    fn waiting_jobs(&self, capacity: &Capacity, now: Instant) -> usize {
+    fn waiting_jobs(&self, capacity: &RouteCapacity, now: Instant) -> usize {
         let memory = CLIENT_MEMORY.max(self.mean * CLIENT_MEMORY_ATTEMPTS);
         let delays_clients = !capacity.has_shared_places && is_within(self.last_client, memory, now);
         if !capacity.has_connections && !delays_clients {
@@ -271,7 +271,7 @@ impl Pace {
 }
 
 /// Whole batches start when replicas are free for them. If clients saturate the stage, one batch waits for its turn.
-fn room_for_long_jobs(capacity: &Capacity, running: usize) -> Room {
+fn room_for_long_jobs(capacity: &RouteCapacity, running: usize) -> ClaimRoom {
     let total = capacity.slots.min(capacity.parallel.unwrap_or(usize::MAX));
     let batch = capacity.batch.min(capacity.queue);
     let usable = match capacity.is_saturated {
@@ -280,7 +280,7 @@ fn room_for_long_jobs(capacity: &Capacity, running: usize) -> Room {
         false => capacity.usable.max(running + capacity.credits * batch),
     };
     let limit = capacity.share_of(total).min(usable);
-    Room {
+    ClaimRoom {
         free: capacity.cut_to_batches(limit.saturating_sub(running), running),
         ahead: 0,
         // Results count for `max_claimed` until they are stored, and would cut the next batch.
@@ -300,8 +300,8 @@ mod tests {
 
     use super::*;
 
-    fn capacity(replicas: usize, batch: usize) -> Capacity {
-        Capacity {
+    fn capacity(replicas: usize, batch: usize) -> RouteCapacity {
+        RouteCapacity {
             slots: replicas * batch,
             usable: usize::MAX,
             credits: 0,
@@ -318,15 +318,15 @@ mod tests {
         }
     }
 
-    fn after_jobs_of(millis: u64, now: Instant) -> Pace {
-        let mut pace = Pace::default();
+    fn after_jobs_of(millis: u64, now: Instant) -> ClaimPolicy {
+        let mut pace = ClaimPolicy::default();
         (0..=MIN_STREAK).for_each(|_| pace.record_attempt(Duration::from_millis(millis), now));
         pace
     }
 
-    fn lines(ready: usize, running: usize) -> Held {
-        let counts = |lines| Counts { singles: 0, lines };
-        Held {
+    fn lines(ready: usize, running: usize) -> ClaimedJobs {
+        let counts = |lines| JobCounts { singles: 0, lines };
+        ClaimedJobs {
             ready: counts(ready),
             running: counts(running),
             ended: 0,
@@ -336,7 +336,8 @@ mod tests {
     #[test]
     fn repeats_leave_room_for_clients_and_other_gateways() {
         let (now, mut route) = (Instant::now(), capacity(8, 1));
-        let limit = |route: &Capacity, running| Pace::default().limit_for_repeats(route, running, now);
+        let limit =
+            |route: &RouteCapacity, running| ClaimPolicy::default().limit_for_repeats(route, running, now);
         assert_eq!([0, 7, 8].map(|running| limit(&route, running)), [8; 3]);
         route.has_connections = true;
         assert_eq!(limit(&route, 5), 6);
@@ -374,7 +375,7 @@ mod tests {
     #[test]
     fn a_distant_store_is_asked_ahead_after_the_first_short_job() {
         let claims = |(round_trip, job)| {
-            let (mut pace, now) = (Pace::default(), Instant::now());
+            let (mut pace, now) = (ClaimPolicy::default(), Instant::now());
             pace.record_round_trip(Duration::from_millis(round_trip));
             pace.record_attempt(Duration::from_millis(job), now);
             pace.decide(&capacity(1, 4), lines(0, 4), now).claim
@@ -389,14 +390,14 @@ mod tests {
     fn a_second_batch_waits_only_if_it_delays_no_client() {
         let now = Instant::now();
         let mut pace = after_jobs_of(100, now);
-        let starts = |pace: &Pace| {
+        let starts = |pace: &ClaimPolicy| {
             [0, 1, 32, 33, 64]
                 .map(|running| pace.decide(&capacity(1, 32), lines(99, running), now).start.lines)
         };
         assert_eq!(starts(&pace), [64, 64, 32, 32, 0]);
         pace.record_responses(1, now);
         assert_eq!(starts(&pace), [32, 32, 0, 0, 0]);
-        let shared = Capacity {
+        let shared = RouteCapacity {
             has_shared_places: true,
             ..capacity(1, 32)
         };
@@ -409,7 +410,7 @@ mod tests {
         let mut pace = after_jobs_of(100, now);
         pace.record_responses(1, now);
         let starts = |(replicas, runners)| {
-            let capacity = Capacity {
+            let capacity = RouteCapacity {
                 batch: 1,
                 later_batch: 8,
                 runners,
@@ -424,14 +425,14 @@ mod tests {
     #[test]
     fn a_gateway_uses_the_replicas_that_the_others_leave() {
         let now = Instant::now();
-        let with_other = |claimed_by_others, capacity| Capacity {
+        let with_other = |claimed_by_others, capacity| RouteCapacity {
             runners: 2,
             claimed_by_others,
             ..capacity
         };
         let mut short = after_jobs_of(100, now);
         short.record_responses(1, now);
-        for pace in [Pace::default(), short] {
+        for pace in [ClaimPolicy::default(), short] {
             let starts = |capacity| pace.decide(&capacity, lines(99, 0), now).start.lines;
             assert_eq!(
                 [1, 4, 8].map(|it| starts(with_other(it, capacity(8, 1)))),
@@ -441,7 +442,7 @@ mod tests {
                 [1, 4, 8].map(|it| starts(with_other(it, capacity(4, 4)))),
                 [12, 12, 8]
             );
-            let engine = Capacity {
+            let engine = RouteCapacity {
                 has_connections: true,
                 ..capacity(8, 1)
             };
@@ -452,12 +453,12 @@ mod tests {
     #[test]
     fn a_batch_of_long_jobs_is_claimed_after_the_last_one_is_stored() {
         let claims = |ended| {
-            Pace::default()
+            ClaimPolicy::default()
                 .decide(
                     &capacity(1, 4),
-                    Held {
+                    ClaimedJobs {
                         ended,
-                        ..Held::default()
+                        ..ClaimedJobs::default()
                     },
                     Instant::now(),
                 )
@@ -468,11 +469,11 @@ mod tests {
 
     #[test]
     fn bulk_work_leaves_a_quarter_of_the_connections_to_single_jobs_and_clients() {
-        let engine = Capacity {
+        let engine = RouteCapacity {
             has_connections: true,
             ..capacity(8, 1)
         };
-        let plan = Pace::default().decide(&engine, lines(0, 5), Instant::now());
+        let plan = ClaimPolicy::default().decide(&engine, lines(0, 5), Instant::now());
         assert_eq!((plan.claim, plan.claim_lines), (3, 1));
     }
 
@@ -482,7 +483,7 @@ mod tests {
         for seed in 0..20_000 {
             let mut random = SmallRng::seed_from_u64(seed);
             let mut below = |end: usize| random.random_range(0..end);
-            let capacity = Capacity {
+            let capacity = RouteCapacity {
                 usable: 1 + below(40),
                 credits: below(3),
                 queue: 1 + below(40),
@@ -496,7 +497,7 @@ mod tests {
                 has_shared_places: below(2) == 0,
                 ..capacity(1 + below(5), 1 + below(5))
             };
-            let [ready, running] = [(); 2].map(|()| Counts {
+            let [ready, running] = [(); 2].map(|()| JobCounts {
                 singles: below(3),
                 lines: below(2) * below(30),
             });
@@ -504,7 +505,7 @@ mod tests {
             pace.record_round_trip(Duration::from_millis((below(2) * below(200)) as u64));
             let plan = pace.decide(
                 &capacity,
-                Held {
+                ClaimedJobs {
                     ready,
                     running,
                     ended: 0,

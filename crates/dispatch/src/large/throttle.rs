@@ -13,17 +13,17 @@ const TURN: Duration = Duration::from_millis(2);
 const BUSY_TIME: Duration = Duration::from_millis(300);
 
 /// All transfers pause together, because they share a thread with the other requests.
-static PACE: Mutex<Pace> = Mutex::new(Pace {
+static PACE: Mutex<TransferThrottle> = Mutex::new(TransferThrottle {
     last_batch: None,
     turn_start: None,
 });
 
-struct Pace {
+struct TransferThrottle {
     last_batch: Option<Instant>,
     turn_start: Option<Instant>,
 }
 
-impl Pace {
+impl TransferThrottle {
     fn next_pause(&mut self, now: Instant) -> Option<Duration> {
         self.last_batch.filter(|&at| now < at + BUSY_TIME)?;
         self.turn_start.take_if(|start| now >= *start + PERIOD);
@@ -53,7 +53,7 @@ mod tests {
     #[test]
     fn transfers_pause_only_beside_other_requests() {
         let start = Instant::now();
-        let mut pace = Pace {
+        let mut throttle = TransferThrottle {
             last_batch: Some(start),
             turn_start: None,
         };
@@ -67,7 +67,7 @@ mod tests {
             (299, 0),
             (302, 0),
         ] {
-            let pause = pace.next_pause(start + Duration::from_millis(now));
+            let pause = throttle.next_pause(start + Duration::from_millis(now));
             assert_eq!(pause.unwrap_or_default().as_millis(), expected, "at {now} ms");
         }
     }
