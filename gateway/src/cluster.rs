@@ -176,7 +176,8 @@ async fn report_periodically(
     stop: CancellationToken,
 ) {
     let run = format!("{:032x}", rand::random::<u128>());
-    let (gates, dispatchers) = (&shared.router.gates, &shared.router.dispatchers);
+    let gates = &shared.router.gates;
+    let dispatchers = &shared.router.dispatchers;
     let send_report = async |is_last| {
         let linked = outages.linked().borrow().clone();
         let reported_at = tokio::time::Instant::now();
@@ -246,7 +247,8 @@ async fn report_periodically(
 }
 
 fn sample_recent(shared: &Shared) -> Recent {
-    let (routes, now) = (shared.router.routes.load(), Instant::now());
+    let routes = shared.router.routes.load();
+    let now = Instant::now();
     let revisions = routes.revisions.values();
     Recent {
         stages: shared.router.dispatchers.sample_recent(),

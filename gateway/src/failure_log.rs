@@ -43,7 +43,8 @@ impl FailureLog {
 
     pub(crate) fn write(&self, id: RequestId, route: &Route, code: ErrorCode) {
         access_log::record(|line| line.error = Some(code.name()));
-        let (request_id, path) = (id.to_hex(), &route.path);
+        let request_id = id.to_hex();
+        let path = &route.path;
         if code == ErrorCode::BodyTooLarge {
             self.write_hint(
                 code.text(),

@@ -38,7 +38,8 @@ pub(crate) struct JobStore {
 impl JobStore {
     /// Returns `None` if the gateway has no store.
     pub(crate) fn new(config: &Config) -> anyhow::Result<Option<Self>> {
-        let (flags, defaults) = (&config.http.jobs, StoreOptions::default());
+        let flags = &config.http.jobs;
+        let defaults = StoreOptions::default();
         let named = flags
             .job_store
             .clone()
@@ -89,7 +90,8 @@ impl JobStore {
 
     /// Returns the store for a request, after the background task has joined it.
     pub(crate) async fn get(&self) -> Result<&Store, Error> {
-        let (store, mut joined) = (self.open(), self.joined.subscribe());
+        let store = self.open();
+        let mut joined = self.joined.subscribe();
         let waited = tokio::time::timeout(JOIN_TIMEOUT, joined.wait_for(Option::is_some)).await;
         let result = waited.map_err(|error| Error::Unavailable {
             source: Arc::new(error),

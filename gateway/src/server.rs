@@ -130,7 +130,8 @@ impl Gateway {
         let connections = TaskTracker::new();
         let closing = CancellationToken::new();
         // Create the routes before the first connection is accepted.
-        let (shared, stop_following) = (self.shared.clone(), closing.clone());
+        let shared = self.shared.clone();
+        let stop_following = closing.clone();
         topology::apply(&shared.router, &shared.keys, &topology.borrow(), None);
         let jobs = AbortOnDropHandle::new(tokio::spawn(jobs::run(
             shared.clone(),

@@ -190,7 +190,8 @@ impl Agent {
     }
 
     fn sample_recent(&self) -> Recent {
-        let (mut stages, now) = (self.registry.sample_recent(), Instant::now());
+        let mut stages = self.registry.sample_recent();
+        let now = Instant::now();
         stages.extend(
             self.pools()
                 .iter()

@@ -278,7 +278,8 @@ impl PoolMetrics {
 
     /// Returns the metrics of this stage's calls to another one.
     pub(crate) fn calls(&self, pipeline: &str, callee: &str) -> CallMetrics {
-        let (owner, labels) = (Arc::downgrade(&self.owner), [pipeline, &self.stage, callee]);
+        let owner = Arc::downgrade(&self.owner);
+        let labels = [pipeline, &self.stage, callee];
         CallMetrics {
             successes: self
                 .stages
@@ -308,7 +309,8 @@ impl CallMetrics {
         if status == 200 {
             return self.successes.inc();
         }
-        let ([pipeline, stage, callee], code) = (&self.labels, status.to_string());
+        let [pipeline, stage, callee] = &self.labels;
+        let code = status.to_string();
         self.stages
             .calls
             .owned_by(&self.owner, &[pipeline, stage, callee, &code])

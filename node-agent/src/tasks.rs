@@ -54,7 +54,8 @@ impl Agent {
         ];
         let _gpu_monitor = gpus::start_monitor(self.devices.clone(), self.gpu_metrics.clone());
         let code = self.code.clone();
-        let (node, python) = (self.config.node.clone(), self.config.python.clone());
+        let node = self.config.node.clone();
+        let python = self.config.python.clone();
         let code_task = code.map(|code| {
             tokio::spawn(code::sync_with_topology(
                 code,
@@ -144,7 +145,8 @@ impl Agent {
     async fn measure_workers(self) {
         let mut tick = tokio::time::interval(SCHEDULE_STEP);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut schedule, mut idle) = (Schedule::default(), IdleMeter::default());
+        let mut schedule = Schedule::default();
+        let mut idle = IdleMeter::default();
         let own_cpus = std::thread::available_parallelism().map_or(f64::MAX, |cpus| cpus.get() as f64);
         let mut meter = Meter::default();
         // Processes for which a warning was logged.
@@ -177,9 +179,12 @@ impl Agent {
                 .set_usage(&measured.iter().map(|(&pid, one)| (pid, one.usage)).collect());
             warned.retain(|pid| measured.contains_key(pid));
             let running = workers.iter().filter_map(|worker| {
-                let (pid, pool) = (worker.pid?, self.pool(worker.stage)?);
-                let (stage, measured) = (pool.spec.stage(worker.stage.stage)?, *measured.get(&pid)?);
-                let (used, declared) = (measured.usage.memory_bytes, stage.needs.memory);
+                let pid = worker.pid?;
+let pool = self.pool(worker.stage)?;
+                let stage = pool.spec.stage(worker.stage.stage)?;
+let measured = *measured.get(&pid)?;
+                let used = measured.usage.memory_bytes;
+let declared = stage.needs.memory;
                 if declared > 0 && used > declared && warned.insert(pid) {
                     tracing::warn!(
                         stage = %worker.stage, replica = %worker.replica, pid, used_bytes = used, declared_bytes = declared,

@@ -210,7 +210,8 @@ impl Registry {
 
     /// Returns the load of the stages with `max_replicas`. Call this about once per second, because it takes the samples.
     pub fn sample_loads(&self) -> Vec<QueueLoad> {
-        let (inner, now) = (self.inner.read(), Instant::now());
+        let inner = self.inner.read();
+        let now = Instant::now();
         inner
             .dispatchers
             .values()
@@ -220,7 +221,8 @@ impl Registry {
 
     /// Returns the recent waits of all stages that are not idle. It takes samples, like [`Self::sample_loads`].
     pub fn sample_recent(&self) -> Vec<(StageKey, StageWork)> {
-        let (inner, now) = (self.inner.read(), Instant::now());
+        let inner = self.inner.read();
+        let now = Instant::now();
         let dispatchers = inner.dispatchers.iter();
         dispatchers
             .filter_map(|(&key, it)| Some((key, it.sample_recent(now)?)))

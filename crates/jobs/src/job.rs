@@ -128,10 +128,8 @@ impl Message {
             .head
             .strip_prefix(FILE_MARK.as_bytes())?
             .splitn(3, |&byte| byte == b' ');
-        let (id, size) = (
-            str::from_utf8(fields.next()?).ok()?,
-            str::from_utf8(fields.next()?).ok()?,
-        );
+        let id = str::from_utf8(fields.next()?).ok()?;
+        let size = str::from_utf8(fields.next()?).ok()?;
         Some((id, size.parse().ok()?, fields.next()?))
     }
 

@@ -109,7 +109,8 @@ impl PendingLine {
 
 impl Drop for PendingLine {
     fn drop(&mut self) {
-        let (total, line) = (self.elapsed(), self.line.get_mut());
+        let total = self.elapsed();
+        let line = self.line.get_mut();
         if line.is_omitted {
             return;
         }

@@ -88,7 +88,8 @@ impl Drop for LogOutput {
 
 impl Buffer {
     fn write_until_closed(&self, mut writer: impl Write) {
-        let (mut lines, mut warnings) = (Vec::new(), Warnings::default());
+        let mut lines = Vec::new();
+        let mut warnings = Warnings::default();
         let mut state = self.state.lock();
         while !state.is_closed {
             if state.lines.is_empty() {
@@ -136,7 +137,8 @@ impl Warnings {
                 error = error.map(tracing::field::display),
                 "lines of the access log were dropped: check the reader of standard output"
             );
-            (self.reported, self.last) = (dropped, Some(Instant::now()));
+            self.reported = dropped;
+            self.last = Some(Instant::now());
         }
     }
 }

@@ -91,14 +91,16 @@ impl GrpcCall<'_> {
     }
 
     async fn infer(&mut self) -> Result<HttpResponse, GrpcError> {
-        let (shared, limit) = (self.shared, self.limit_for_client()?);
+        let shared = self.shared;
+        let limit = self.limit_for_client()?;
         shared.admission.reserve(&mut self.request.permits)?;
         // The message and its copy share a permit. With two, a large call would wait for itself.
         let mut permit = MemoryPermit::default();
         let message = wire::read(shared, self.request, limit, &mut permit).await?;
         let size = message.len();
         let mut message = translate::decode(message)?;
-        let (name, version) = (&message.model_name, &message.model_version);
+        let name = &message.model_name;
+        let version = &message.model_version;
         let admitted = self.admit(Method::POST, name, version, "/infer").await?;
         let id = std::mem::take(&mut message.id);
         let typed: usize = message
@@ -196,7 +198,8 @@ impl GrpcCall<'_> {
         if let Some(bytes) = body.full_bytes() {
             return Ok((head.headers, bytes.clone()));
         }
-        let (mut bytes, mut permit) = (Vec::new(), MemoryPermit::default());
+        let mut bytes = Vec::new();
+        let mut permit = MemoryPermit::default();
         while let Some(frame) = body.frame().await {
             let data = frame.or(Err(ErrorCode::Worker))?.into_data().unwrap_or_default();
             if bytes.len() + data.len() > mosec_dispatch::large::MAX_BYTES {

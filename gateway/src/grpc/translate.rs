@@ -95,7 +95,8 @@ impl BinaryForm {
 
 /// Assigns the raw contents to the inputs without typed ones. KServe's client mixes both kinds.
 fn raw_of_inputs(request: &InferRequest) -> Result<Vec<Bytes>, String> {
-    let (inputs, found) = (&request.inputs, request.raw_input_contents.len());
+    let inputs = &request.inputs;
+    let found = request.raw_input_contents.len();
     let is_raw = |input: &Tensor| {
         input
             .contents

@@ -169,7 +169,8 @@ impl RequestError {
 
     #[cold]
     pub(crate) fn into_reply(self, format: ErrorFormat, route: &Route, config: &Config) -> Reply {
-        let (code, was_queued) = (self.code, self.text.is_some());
+        let code = self.code;
+        let was_queued = self.text.is_some();
         let text = self
             .text
             .or_else(|| name_limit(code, format, route, config).map(Bytes::from));
@@ -283,7 +284,8 @@ fn for_streaming_route(response: HttpResponse, code: ErrorCode) -> HttpResponse 
 
 /// Returns the text of an error together with the limit that caused it. MOSEC's clients keep MOSEC's texts.
 fn name_limit(code: ErrorCode, format: ErrorFormat, route: &Route, config: &Config) -> Option<String> {
-    let (text, pipeline) = (code.text(), &route.pipeline);
+    let text = code.text();
+    let pipeline = &route.pipeline;
     Some(match code {
         ErrorCode::UploadLimit => with_client_limit(text, config.http.max_client_uploads),
         ErrorCode::UnknownRoute => format!(
@@ -341,7 +343,8 @@ pub(crate) fn no_routes_yet(head: &Parts) -> HttpResponse {
 #[cold]
 pub(crate) fn method_not_allowed(head: &Parts, allowed: &[Method], format: ErrorFormat) -> HttpResponse {
     let names: Vec<_> = allowed.iter().map(Method::as_str).collect();
-    let (path, method) = (head.uri.path(), &head.method);
+    let path = head.uri.path();
+    let method = &head.method;
     let text = format!("{path} does not accept {method}: use {}", names.join(" or "));
     let mut response = text_response(ErrorCode::MethodNotAllowed, None);
     if cors::requested_method(head).is_some() {

@@ -50,7 +50,8 @@ pub(crate) fn of_other_chat_api(path: &str) -> Option<(String, &'static str)> {
 
 /// Returns the limit that has caused an error, and its setting.
 pub(crate) fn of_limit(code: ErrorCode, route: &Route) -> Option<String> {
-    let (pipeline, timeout) = (&route.pipeline, route.timeout);
+    let pipeline = &route.pipeline;
+    let timeout = route.timeout;
     Some(match code {
         ErrorCode::BodyTooLarge => of_size(pipeline.max_request_bytes),
         ErrorCode::DeadlineExceeded if route.kind == RouteKind::WebSockets => format!(

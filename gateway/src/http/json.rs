@@ -14,7 +14,9 @@ const MAX_FIELDS: usize = 1024;
 
 /// Replaces `NaN` and `Infinity` by zeros, so that `serde_json` accepts the text. All positions stay the same.
 pub(crate) fn to_standard(json: &[u8]) -> Cow<'_, [u8]> {
-    let (mut result, mut at, mut is_text) = (Cow::Borrowed(json), 0, false);
+    let mut result = Cow::Borrowed(json);
+    let mut at = 0;
+    let mut is_text = false;
     if SPECIAL_NUMBERS
         .iter()
         .all(|word| memmem::find(json, word).is_none())
@@ -80,7 +82,8 @@ pub(crate) type Edit = (Range<usize>, String);
 pub(crate) fn apply(text: &[u8], edits: impl IntoIterator<Item = Edit>) -> Vec<u8> {
     let mut edits = Vec::from_iter(edits);
     edits.sort_by_key(|(range, _)| range.start);
-    let (mut parts, mut at) = (Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut at = 0;
     for (range, new) in &edits {
         parts.extend([&text[at..range.start], new.as_bytes()]);
         at = range.end;
@@ -115,12 +118,14 @@ impl<'a> Object<'a> {
         let position = |rest: &[u8]| json.len() - rest.len();
         let mut rest = &json[start..];
         skip(&mut rest, b'{')?;
-        let (inside, mut fields) = (position(rest), Vec::new());
+        let inside = position(rest);
+        let mut fields = Vec::new();
         while skip(&mut rest, b'}').is_none() {
             if !fields.is_empty() {
                 skip(&mut rest, b',').filter(|()| fields.len() < MAX_FIELDS)?;
             }
-            let (start, name) = (position(rest), read(&mut rest)?);
+            let start = position(rest);
+            let name = read(&mut rest)?;
             skip(&mut rest, b':')?;
             let value_start = position(rest);
             read::<IgnoredAny>(&mut rest)?;

@@ -24,10 +24,8 @@ const STATUS_HEADER: &str = "mosec-job-status";
 const DOWNLOAD_BYTES: usize = 2 << 20;
 
 pub(super) async fn handle(shared: &Shared, store: &Store, head: &Parts) -> HttpResponse {
-    let (format, owner) = (
-        ErrorFormat::of_client(&head.headers),
-        JobClient::of(shared, &head.headers).owner(),
-    );
+    let format = ErrorFormat::of_client(&head.headers);
+    let owner = JobClient::of(shared, &head.headers).owner();
     let rest = head.uri.path().strip_prefix(PREFIX).unwrap_or_default();
     let (id, page) = rest.split_once('/').unwrap_or((rest, ""));
     let found = match (page, &head.method) {

@@ -27,7 +27,9 @@ pub(super) async fn save(mut upload: Upload, head: &Bytes, body: &Payload) -> Re
 
 /// Hashes a body without the delimiters of its form.
 pub(super) async fn hash(body: Payload, delimiter: Option<&str>) -> io::Result<Digest> {
-    let (mut pieces, mut context, mut rest) = (Pieces::new(body), Context::new(&SHA256), Vec::new());
+    let mut pieces = Pieces::new(body);
+    let mut context = Context::new(&SHA256);
+    let mut rest = Vec::new();
     let length = delimiter.map_or(0, str::len);
     while let Some(piece) = pieces.next().await? {
         rest.extend_from_slice(&piece);

@@ -73,10 +73,8 @@ pub(crate) fn handle<'a>(shared: &'a Arc<Shared>, request: &'a mut Inbound) -> B
         return Box::pin(submit::handle(shared, request));
     }
     Box::pin(async move {
-        let (is_head, accepted) = (
-            request.head.method == Method::HEAD,
-            ContentCoding::preferred(&request.head.headers),
-        );
+        let is_head = request.head.method == Method::HEAD;
+        let accepted = ContentCoding::preferred(&request.head.headers);
         let id = shared.new_request_id();
         let mut response = serve_path(shared, request).await;
         // A result keeps the ID of its attempt, which the logs of workers have.

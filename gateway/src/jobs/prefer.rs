@@ -22,7 +22,8 @@ pub(super) fn is_async(headers: &HeaderMap) -> bool {
 
 /// Splits a line at the commas outside of quotes.
 fn split_list(line: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let (mut is_quoted, mut is_escaped) = (false, false);
+    let mut is_quoted = false;
+    let mut is_escaped = false;
     line.split(move |&byte| {
         is_quoted ^= byte == b'"' && !is_escaped;
         is_escaped = is_quoted && byte == b'\\' && !is_escaped;

@@ -197,7 +197,8 @@ async fn idempotency(head: &Parts, body: &Payload) -> Result<Option<Idempotency>
         )));
     }
     let hash = move |body: &[u8]| {
-        let (mut pieces, mut start) = (vec![target.as_bytes()], 0);
+        let mut pieces = vec![target.as_bytes()];
+        let mut start = 0;
         if let Some(delimiter) = &delimiter {
             for end in memchr::memmem::find_iter(body, delimiter).take(MAX_FORM_PARTS) {
                 pieces.push(&body[start..end]);

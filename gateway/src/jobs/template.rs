@@ -51,7 +51,8 @@ pub(super) fn slots(route: &Route) -> Option<usize> {
 
 /// Returns the slots of the widest route at the endpoint of a batch.
 pub(super) fn slots_at(shared: &Shared, endpoint: &str) -> Option<usize> {
-    let (uri, table) = (parse_target(endpoint)?, shared.router.routes.load());
+    let uri = parse_target(endpoint)?;
+    let table = shared.router.routes.load();
     if let Some(with_models) = table.candidates(uri.path()) {
         return with_models.routes().iter().filter_map(|route| slots(route)).max();
     }
@@ -66,7 +67,8 @@ pub(super) fn for_batch(
     endpoint: &str,
     headers: &HeaderMap,
 ) -> Option<Routes> {
-    let (uri, table) = (parse_target(endpoint)?, shared.router.routes.load());
+    let uri = parse_target(endpoint)?;
+    let table = shared.router.routes.load();
     let target = |model: Option<&str>| {
         let routes = table.find_model(uri.path(), model)?;
         let route = routes.main_route().filter(|route| caller.may_submit(route))?;
@@ -113,7 +115,8 @@ fn line_headers(shared: &Shared, routes: &PathRoutes, of_batch: &HeaderMap) -> H
 
 /// Returns whether a route with jobs at this endpoint needs a key.
 pub(super) fn needs_key(shared: &Shared, endpoint: &str) -> bool {
-    let (uri, table) = (parse_target(endpoint), shared.router.routes.load());
+    let uri = parse_target(endpoint);
+    let table = shared.router.routes.load();
     let mut routes = table
         .routes()
         .filter(|route| route.jobs.is_some() && route.requires_key);

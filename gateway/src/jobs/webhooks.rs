@@ -65,7 +65,8 @@ pub(super) async fn run(shared: Arc<Shared>, store: Store) {
         Ok(client) => client,
         Err(error) => return tracing::error!(error = format!("{error:#}"), "cannot call webhooks"),
     };
-    let (mut senders, mut calls) = (HashMap::new(), JoinSet::new());
+    let mut senders = HashMap::new();
+    let mut calls = JoinSet::new();
     loop {
         store.wait_while_idle().await;
         let due = store.due_webhooks(PAGE).await;
@@ -144,10 +145,8 @@ impl Sender {
             .ok()
             .context(BUSY)??;
         let body = payload(webhook);
-        let (id, time) = (
-            format!("{}_{}", webhook.job, webhook.created),
-            now_unix_ms() / 1000,
-        );
+        let id = format!("{}_{}", webhook.job, webhook.created);
+        let time = now_unix_ms() / 1000;
         let mut request = Request::post(&webhook.url)
             .header(CONTENT_TYPE, "application/json")
             .header(USER_AGENT, concat!("mosec/", env!("CARGO_PKG_VERSION")))

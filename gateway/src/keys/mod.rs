@@ -65,7 +65,8 @@ impl Table {
     ///
     /// Some clients send a key for another service in a second header.
     fn find(&self, headers: &HeaderMap) -> Result<(&Arc<KnownKey>, Option<&'static HeaderName>), Rejection> {
-        let (mut rejection, mut expired) = (Rejection::Missing, None);
+        let mut rejection = Rejection::Missing;
+        let mut expired = None;
         for name in KEY_HEADERS.iter().map(Some).chain([None]) {
             let secret = match name {
                 None => subprotocol::find_key(headers),
@@ -237,7 +238,8 @@ impl Keys {
 
     fn new_state(&self, key: &ApiKey) -> Arc<KeyState> {
         let owner = Arc::new(());
-        let (weak, name) = (Arc::downgrade(&owner), key.name.as_str());
+        let weak = Arc::downgrade(&owner);
+        let name = key.name.as_str();
         let counter = |result| self.requests.owned_by(&weak, &[name, result]);
         Arc::new(KeyState {
             usage: Mutex::default(),
@@ -264,7 +266,8 @@ impl Keys {
     ) -> Result<Arc<KnownKey>, Rejection> {
         let hash = KeyHash::try_from(owner.to_owned()).map_err(|_| Rejection::Missing)?;
         let table = self.table.load();
-        let (hashes, now) = (table.owners.get(&hash).into_iter().flatten(), now_unix_ms());
+        let hashes = table.owners.get(&hash).into_iter().flatten();
+        let now = now_unix_ms();
         let known = hashes
             .filter_map(|hash| table.entries.get(hash))
             .max_by_key(|known| {

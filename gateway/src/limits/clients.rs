@@ -77,7 +77,8 @@ impl UploadPermit {
 
 impl Clients {
     pub(crate) fn new(config: &Config, metrics: &Metrics) -> Self {
-        let (options, max_connections) = (&config.http, max_connections(config));
+        let options = &config.http;
+        let max_connections = max_connections(config);
         let quota = |total, per_client| Quota::new(QuotaLimits { total, per_client });
         let per_client = options.max_client_connections;
         let total_uploads = max_connections.saturating_mul(2).max(MIN_TOTAL_UPLOADS);

@@ -45,7 +45,8 @@ pub(crate) async fn accept_connections(
         let tls = tls.cloned();
         let exceeded = match shared.clients.admit_connection(client.ip()) {
             Ok(permit) => {
-                let (shared, closing) = (shared.clone(), closing.clone());
+                let shared = shared.clone();
+                let closing = closing.clone();
                 let gauge = GaugeGuard::new(&shared.metrics.connections);
                 connections.spawn(async move {
                     let stream = match tls {
@@ -183,7 +184,8 @@ async fn respond_and_close(
     header: &str,
     text: &str,
 ) -> io::Result<()> {
-    let (version, length) = (env!("CARGO_PKG_VERSION"), text.len());
+    let version = env!("CARGO_PKG_VERSION");
+    let length = text.len();
     let response = format!(
         "HTTP/1.1 {status}\r\nserver: mosec/{version}\r\n{header}\r\nconnection: close\r\n\
          content-type: text/plain; charset=utf-8\r\ncontent-length: {length}\r\n\r\n{text}"

@@ -142,7 +142,8 @@ impl Paths {
     }
 
     fn parse(&self, contents: &Contents) -> anyhow::Result<CertifiedKey> {
-        let (cert_path, key_path) = (self.cert.display(), self.key.display());
+        let cert_path = self.cert.display();
+        let key_path = self.key.display();
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(contents.cert.as_bytes()).collect();
         let chain = chain.unwrap_or_default();
         ensure!(

@@ -103,7 +103,8 @@ impl JobFamilies {
 
     pub(crate) fn of(&self, pipeline: &str, path: &str) -> JobMetrics {
         let owner = Arc::new(());
-        let (weak, labels) = (Arc::downgrade(&owner), [pipeline, path]);
+        let weak = Arc::downgrade(&owner);
+        let labels = [pipeline, path];
         let attempts = |result| self.attempts.owned_by(&weak, &[pipeline, path, result]);
         self.submitted.owned_by(&weak, &labels);
         JobMetrics {

@@ -106,7 +106,8 @@ impl RevisionMeter {
         let errors = self.errors.load(Relaxed);
         let client_errors = self.client_errors.load(Relaxed);
         let requests = successes + errors + client_errors + self.others.load(Relaxed);
-        let (input, output) = (self.input_tokens.load(Relaxed), self.output_tokens.load(Relaxed));
+        let input = self.input_tokens.load(Relaxed);
+        let output = self.output_tokens.load(Relaxed);
         let buckets = self
             .latencies
             .get()

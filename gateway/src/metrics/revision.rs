@@ -153,8 +153,10 @@ impl OwnedMetrics {
     }
 
     fn new(families: &Arc<RevisionFamilies>, deployment: &Deployment, pipeline_owner: Arc<()>) -> Self {
-        let (pipeline, revision) = (&deployment.spec, deployment.revision);
-        let (name, revision_label) = (pipeline.name.as_str(), revision.to_string());
+        let pipeline = &deployment.spec;
+        let revision = deployment.revision;
+        let name = pipeline.name.as_str();
+        let revision_label = revision.to_string();
         let strong_owner = Arc::new(());
         let owner = Arc::downgrade(&strong_owner);
         let span = |stage: &str, kind: SpanKind| {
@@ -214,7 +216,8 @@ impl RevisionMetrics {
             Some(counter) if status == 200 => counter.inc(),
             _ => {
                 self.recent.count_status(status);
-                let (revision, status) = (self.revision.to_string(), status.to_string());
+                let revision = self.revision.to_string();
+                let status = status.to_string();
                 let labels = [self.pipeline.name.as_str(), &revision, self.path(route), &status];
                 self.families.requests.owned_by(&self.owner, &labels).inc();
             }

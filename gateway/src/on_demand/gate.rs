@@ -95,7 +95,8 @@ impl Gate {
             if state.held.is_empty() && state.activity != Activity::Failed {
                 self.report_due.notify_one();
             }
-            let (since, _gauge) = (Instant::now(), GaugeGuard::new(&self.held_gauge));
+            let since = Instant::now();
+            let _gauge = GaugeGuard::new(&self.held_gauge);
             state.next_number += 1;
             state.held.insert(
                 state.next_number,
@@ -124,7 +125,8 @@ impl Gate {
     /// Changes the state, and ends the wait of all requests if the activity calls for it.
     fn update<T>(self: &Arc<Self>, change: impl FnOnce(&mut GateState) -> T) -> T {
         let mut state = self.state.lock();
-        let (result, mut released) = (change(&mut state), Vec::new());
+        let result = change(&mut state);
+        let mut released = Vec::new();
         match state.activity {
             Activity::Active => {
                 state.backlog_end = state.backlog_end.max(state.latest_begin(Instant::now()));
@@ -155,7 +157,8 @@ impl Gate {
     /// Returns `None` if the pipeline has had no request here.
     pub(super) fn usage(&self, now: Instant) -> Option<PipelineUse> {
         let state = self.state.lock();
-        let (oldest, elapsed) = (state.held.values().next(), |at| now.saturating_duration_since(at));
+        let oldest = state.held.values().next();
+        let elapsed = |at| now.saturating_duration_since(at);
         let is_used = state.open > 0 || oldest.is_some();
         Some(PipelineUse {
             open: state.open,

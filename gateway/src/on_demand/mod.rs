@@ -76,7 +76,8 @@ impl Gates {
     }
 
     fn new_gate(&self, pipeline: &PipelineName) -> Arc<Gate> {
-        let (owner, labels) = (Arc::new(()), [pipeline.as_str()]);
+        let owner = Arc::new(());
+        let labels = [pipeline.as_str()];
         Arc::new(Gate {
             state: Mutex::default(),
             report_due: self.report_due.clone(),
@@ -87,7 +88,8 @@ impl Gates {
     }
 
     pub(crate) fn report(&self) -> LoadReport {
-        let ((version, gates), now) = (&*self.current.read(), Instant::now());
+        let (version, gates) = &*self.current.read();
+        let now = Instant::now();
         let used = gates
             .iter()
             .filter_map(|(name, gate)| Some((name.clone(), gate.usage(now)?)));

@@ -120,7 +120,8 @@ impl FromStr for AllowedOrigin {
         let (scheme, rest) = text.split_once("://").ok_or(EXPECTED)?;
         let rest = rest.strip_suffix('/').unwrap_or(rest);
         let authority: Authority = rest.parse().map_err(|_| EXPECTED)?;
-        let (host, port) = (authority.host(), authority.port_u16());
+        let host = authority.host();
+        let port = authority.port_u16();
         let is_scheme_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte);
         let is_valid = !scheme.is_empty()
             && scheme.bytes().all(is_scheme_byte)

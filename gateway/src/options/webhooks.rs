@@ -50,7 +50,8 @@ impl Receiver {
     /// Uses the parser of the HTTP client, so that both find the same host.
     fn parse(text: &str) -> Option<Self> {
         let url: Uri = text.parse().ok()?;
-        let (scheme, authority) = (url.scheme_str()?, url.authority()?);
+        let scheme = url.scheme_str()?;
+        let authority = url.authority()?;
         let port = match scheme {
             "http" | "https" if authority.as_str() != authority.host() => authority.port_u16()?,
             "http" => 80,

@@ -127,7 +127,8 @@ fn list_broken_routes(shared: &Shared) -> String {
 }
 
 fn describe_problem(shared: &Shared, route: &Route) -> Option<String> {
-    let (path, pipeline) = (&route.path, &route.pipeline.name);
+    let path = &route.path;
+    let pipeline = &route.pipeline.name;
     if let Some(feature) = &route.unmet_feature {
         return Some(format!("{path}: {feature}\n"));
     }

@@ -42,7 +42,8 @@ impl MergedDocument {
             .and_then(|components| components.get_mut("schemas"))
             .map(Value::take);
         let paths = document.remove("paths");
-        let (mut paths, mut schemas) = (into_object(paths), into_object(schemas));
+        let mut paths = into_object(paths);
+        let mut schemas = into_object(schemas);
         // If pipelines use the same name for different schemas, the later ones are renamed.
         let conflicts: Vec<_> = schemas
             .iter()
@@ -54,7 +55,8 @@ impl MergedDocument {
             if let Some(schema) = schemas.remove(&name) {
                 schemas.insert(unique_name.clone(), schema);
             }
-            let (old, new) = (schema_reference(&name), schema_reference(&unique_name));
+            let old = schema_reference(&name);
+            let new = schema_reference(&unique_name);
             for value in schemas.values_mut().chain(paths.values_mut()) {
                 replace_references(value, &old, &new);
             }

@@ -34,7 +34,8 @@ pub(super) async fn page(headers: &HeaderMap) -> HttpResponse {
 ///
 /// `/v1/models` has no paths, and may belong to an engine, which the request would start.
 pub(super) fn models(shared: &Shared, head: &Parts) -> HttpResponse {
-    let (table, key) = (shared.router.routes.load(), shared.keys.identify(&head.headers));
+    let table = shared.router.routes.load();
+    let key = shared.keys.identify(&head.headers);
     let wanted = head.uri.query().and_then(|query| query.strip_prefix("model="));
     let wanted = wanted.map(|name| percent_decode_str(name).decode_utf8_lossy());
     let mut documents = json!({});

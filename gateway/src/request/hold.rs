@@ -74,7 +74,8 @@ async fn hold(
         let dir = large::spool_dir(shared, route, request);
         store_early(shared, request, limit, dir).await?;
     }
-    let (body, mut memory) = (request.body.bytes(), MemoryPermit::default());
+    let body = request.body.bytes();
+    let mut memory = MemoryPermit::default();
     shared
         .held_memory
         .grow(&mut memory, body.map_or(0, Bytes::len))

@@ -67,7 +67,9 @@ async fn infer(
         let pending = match enqueue(&shared.router, route, headers, &received)? {
             PendingResponse::Outcome(pending) => pending,
             PendingResponse::Events(events) => {
-                let (route, headers, permits) = (route.clone(), take(headers), take(&mut request.permits));
+                let route = route.clone();
+                let headers = take(headers);
+                let permits = take(&mut request.permits);
                 return Ok(
                     stream::respond(shared, route, headers, received, permits, events, started).into(),
                 );

@@ -44,7 +44,8 @@ pub(super) async fn respond(
 }
 
 pub(crate) fn to_response(rejection: Rejection, format: ErrorFormat) -> HttpResponse {
-    let (code, text) = (rejection.code(), rejection.code().text());
+    let code = rejection.code();
+    let text = rejection.code().text();
     let detail = match rejection {
         Rejection::Missing => {
             Some("an API key is required: send the header `Authorization: Bearer KEY`".into())

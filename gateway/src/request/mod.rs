@@ -70,7 +70,8 @@ pub(crate) async fn handle(shared: &Arc<Shared>, request: &mut Inbound) -> Reply
 /// A stream takes the parts of `request` that it needs, so the caller can only drop it afterwards.
 pub(crate) async fn run(shared: &Arc<Shared>, admitted: Admitted, request: &mut Inbound) -> Reply {
     let Admitted { route, id } = admitted;
-    let (is_engine, is_head) = (route.is_engine(), request.head.method == Method::HEAD);
+    let is_engine = route.is_engine();
+    let is_head = request.head.method == Method::HEAD;
     let resender = match route.has_at_most_once_stage() && request.sender.job.is_none() {
         true => Resender::of(&request.head.headers),
         false => None,

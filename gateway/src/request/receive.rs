@@ -31,7 +31,8 @@ pub(super) async fn receive_body(
         request.discard_body().await;
         return Err(code);
     }
-    let (coding, mut memory) = (coding?, MemoryPermit::default());
+    let coding = coding?;
+    let mut memory = MemoryPermit::default();
     let sender = request.sender.queue_class();
     let check_admission = || {
         shared

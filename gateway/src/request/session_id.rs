@@ -131,7 +131,8 @@ impl FieldEditor {
 
 impl Editor for FieldEditor {
     fn edit(&mut self, message: &[u8], json: &[u8], out: &mut Vec<u8>) {
-        let (key, parameter) = (format!("\"{}\"", self.name), format!("{}=", self.name));
+        let key = format!("\"{}\"", self.name);
+        let parameter = format!("{}=", self.name);
         let in_fields = memmem::find_iter(json, &key).filter_map(|start| {
             let mut rest = &json[start + key.len()..];
             json::skip(&mut rest, b':')?;

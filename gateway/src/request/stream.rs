@@ -24,7 +24,8 @@ pub(super) fn respond(
     mut events: EventStream,
     started: Instant,
 ) -> HttpResponse {
-    let (id, guard) = (request.id, CountGuard::new(route.clone()));
+    let id = request.id;
+    let guard = CountGuard::new(route.clone());
     events.meter = route.measure_stream(started);
     let (shared, resender) = (shared.clone(), shared.clone());
     // The stream may move to the successor of its revision. The head of the response has already been sent by then, so

@@ -153,7 +153,8 @@ impl Route {
             remaining.filter(|&time| time < self.timeout || self.pipeline.idle_timeout.is_some())
         {
             let copy = Arc::make_mut(&mut self);
-            (copy.timeout, copy.client_deadline) = (copy.timeout.min(remaining), deadline);
+            copy.timeout = copy.timeout.min(remaining);
+            copy.client_deadline = deadline;
         }
         self
     }

@@ -147,7 +147,8 @@ impl<'a> Call<'a> {
         if let Some(span) = &span {
             span.follow(&mut request, callee);
         }
-        let (status, code) = (ErrorCode::Cancelled.http_status(), ErrorCode::Cancelled);
+        let status = ErrorCode::Cancelled.http_status();
+        let code = ErrorCode::Cancelled;
         (
             Self {
                 deadline: request.deadline,
@@ -171,7 +172,8 @@ impl<'a> Call<'a> {
     /// Gateways do not hold requests for a callee that restarts, because its caller may have a fallback, so the call waits
     /// instead.
     pub(super) fn hold_during_start(&mut self, request: &mut Request, registry: &Registry) {
-        let (caller, stage) = (&self.callee.caller, self.callee.index);
+        let caller = &self.callee.caller;
+        let stage = self.callee.index;
         if caller.spec.idle_timeout.is_none() || !self.new.wants_progress {
             return;
         }
@@ -220,7 +222,8 @@ impl<'a> Call<'a> {
         if let ReplyFrame::Result(code, payload) = &last {
             // The payload of a `Response` begins with its status.
             let own = payload.get(..3).filter(|_| *code == ErrorCode::Response);
-            (self.status, self.code) = (own.and_then(parse_status).unwrap_or(code.http_status()), *code);
+            self.status = own.and_then(parse_status).unwrap_or(code.http_status());
+            self.code = *code;
         }
         self.replies.send(last).await;
     }
@@ -247,11 +250,9 @@ impl<'a> Call<'a> {
             | (ErrorCode::WorkerCrashed, CalleeKind::Engine) => ReplyFrame::error(ErrorCode::ReplicaLost),
             // The limit of links also applies within a node, so that a call does not depend on where its callee runs.
             _ if outcome.payload.len() as u64 > MAX_LINK_REQUEST_BYTES => {
-                let (name, bytes, limit) = (
-                    &self.callee.stage.name,
-                    outcome.payload.len(),
-                    MAX_LINK_REQUEST_BYTES >> 20,
-                );
+                let name = &self.callee.stage.name;
+                let bytes = outcome.payload.len();
+                let limit = MAX_LINK_REQUEST_BYTES >> 20;
                 let text = format!(
                     "the result of {name} has {bytes} bytes, but a call may return {limit} MiB: yield it in parts"
                 );
@@ -301,7 +302,8 @@ impl<'a> Call<'a> {
         ];
         self.send_timing(&spans).await;
         // A caller may stop reading as soon as it has what it needs, so this does not count as a cancellation.
-        (self.status, self.code) = (response.status().as_u16(), ErrorCode::Response);
+        self.status = response.status().as_u16();
+        self.code = ErrorCode::Response;
         self.replies
             .send(ReplyFrame::Head(self.status, http::to_lines(response.headers())))
             .await;
@@ -316,7 +318,8 @@ impl<'a> Call<'a> {
                 Ok(None) => return ReplyFrame::End(Bytes::new()),
                 Ok(Some(Err(_))) => {
                     let text = format!("the response of {} was interrupted", self.callee.stage.name);
-                    (self.status, self.code) = (ErrorCode::ReplicaLost.http_status(), ErrorCode::ReplicaLost);
+                    self.status = ErrorCode::ReplicaLost.http_status();
+                    self.code = ErrorCode::ReplicaLost;
                     return if may_repeat && self.callee.stage.attempts > 1 {
                         ReplyFrame::Interrupted(text.into())
                     } else {

@@ -68,7 +68,9 @@ impl Callee {
         if matches!(status, 408 | 429 | 499..) {
             self.caller.excuse(request);
         }
-        let (pipeline, stage, callee) = (&self.caller.spec.name, self.caller.stage, &self.stage.name);
+        let pipeline = &self.caller.spec.name;
+        let stage = self.caller.stage;
+        let callee = &self.stage.name;
         let revision = stage.revision;
         if matches!(status, 408 | 429 | 500..) && self.warnings.is_due(Instant::now()) {
             let reason = Some(code.text())

@@ -69,8 +69,11 @@ pub(super) fn decode(buffer: &mut BytesMut) -> Result<Option<(u64, CallerFrame)>
     let Some(mut header) = buffer.get(..HEADER_BYTES) else {
         return Ok(None);
     };
-    let (size, kind, code) = (header.get_u32_le() as usize, header.get_u8(), header.get_u8());
-    let (value, number) = (header.get_u16_le(), header.get_u64_le());
+    let size = header.get_u32_le() as usize;
+    let kind = header.get_u8();
+    let code = header.get_u8();
+    let value = header.get_u16_le();
+    let number = header.get_u64_le();
     if !matches!(
         (kind, size),
         (CALL, CALL_FIELDS_BYTES..=MAX_BODY_BYTES) | (CANCEL, 0) | (READ, 4)
@@ -87,7 +90,9 @@ pub(super) fn decode(buffer: &mut BytesMut) -> Result<Option<(u64, CallerFrame)>
         CANCEL => CallerFrame::Cancel,
         READ => CallerFrame::Read(body.get_u32_le()),
         _ => {
-            let (request, millis, lines) = (body.get_u64_le(), body.get_u32_le(), body.get_u32_le() as usize);
+            let request = body.get_u64_le();
+            let millis = body.get_u32_le();
+            let lines = body.get_u32_le() as usize;
             if lines > body.len().min(MAX_LINES_BYTES) {
                 return Err(InvalidFrame { kind, size });
             }

@@ -88,10 +88,12 @@ impl CallSocket {
         stream.set_nonblocking(true)?;
         imitate_small_buffer(&stream)?;
         imitate_small_buffer(&of_worker)?;
-        let (mut specs, mut callees) = (BTreeMap::new(), BTreeMap::new());
+        let mut specs = BTreeMap::new();
+        let mut callees = BTreeMap::new();
         for (handle, &index) in &stage.calls {
             let callee = Callee::new(pool, index, log.cloned()).ok_or(io::ErrorKind::NotFound)?;
-            let (stage, kind) = (callee.stage.name.clone(), callee.kind());
+            let stage = callee.stage.name.clone();
+            let kind = callee.kind();
             specs.insert(handle.clone(), CalleeSpec { index, stage, kind });
             callees.insert(index, callee);
         }

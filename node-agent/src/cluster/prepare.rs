@@ -27,7 +27,8 @@ pub(super) async fn prepare_stages(
     topology: watch::Receiver<Arc<Topology>>,
     preparations: Preparations,
 ) {
-    let (mut requests, mut tasks) = (preparations.wanted.subscribe(), HashMap::new());
+    let mut requests = preparations.wanted.subscribe();
+    let mut tasks = HashMap::new();
     // Each heartbeat repeats the request, so a revision that this node does not know yet is not lost.
     while requests.changed().await.is_ok() {
         let wanted = requests.borrow_and_update().clone();

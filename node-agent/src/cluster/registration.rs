@@ -30,7 +30,8 @@ pub(crate) async fn keep_registered(
     loop {
         let node = &mut heartbeats.node;
         node.capacity = with_gpus(&node.capacity, &devices.borrow());
-        let (node, capacity) = (&heartbeats.node, &heartbeats.node.capacity);
+        let node = &heartbeats.node;
+        let capacity = &heartbeats.node.capacity;
         let has_changed = async {
             let changed = devices.wait_for(|devices| with_gpus(capacity, devices) != *capacity);
             changed.await.is_ok()

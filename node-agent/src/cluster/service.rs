@@ -162,10 +162,8 @@ impl Service {
             code.with_context(|| format!("cannot store code in the directory {}", code_dir.display()))?;
         let mut agent = Agent::build(options.config, registry, &metrics)?;
         agent.code = Some(code);
-        let (models_dir, bytes) = (
-            code_dir.join("model-files"),
-            agent.metrics.model_cache_bytes.clone(),
-        );
+        let models_dir = code_dir.join("model-files");
+        let bytes = agent.metrics.model_cache_bytes.clone();
         let models_config = ModelStoreConfig {
             cache_bytes: agent.config.model_cache_bytes,
             is_isolated: agent.config.isolation.is_some(),
@@ -214,7 +212,9 @@ impl Service {
     }
 
     async fn serve(self, signal: CancellationToken) -> anyhow::Result<()> {
-        let (agent, control, acknowledged) = (self.agent, self.control, self.acknowledged);
+        let agent = self.agent;
+        let control = self.control;
+        let acknowledged = self.acknowledged;
         let tasks = TaskTracker::new();
         // Cancelled after the workers have stopped. Until then, the agent sends heartbeats, and the admin endpoint responds.
         let done = CancellationToken::new();
@@ -254,7 +254,8 @@ impl Service {
         let metrics_address =
             admin_address.map(|bound| reachable_address(bound, host_of(&self.node.address)));
         if let Some(admin) = self.admin {
-            let (acknowledged, stop) = (acknowledged.subscribe(), stop.clone());
+            let acknowledged = acknowledged.subscribe();
+            let stop = stop.clone();
             let check = move || {
                 let has_registered = acknowledged.borrow().is_some();
                 check_health(has_registered, has_saved_topology, stop.is_cancelled())
@@ -295,8 +296,10 @@ impl Service {
             };
             let prepare = prepare_stages(agent.clone(), topology.clone(), heartbeats.preparations.clone());
             tasks.spawn(stop.clone().run_until_cancelled_owned(prepare));
-            let (stop, done) = (stop.clone(), done.clone());
-            let (devices, topology) = (agent.devices.subscribe(), topology.clone());
+            let stop = stop.clone();
+            let done = done.clone();
+            let devices = agent.devices.subscribe();
+            let topology = topology.clone();
             tasks.spawn(async move {
                 let result = keep_registered(&control, heartbeats, devices, topology, done).await;
                 // The control plane no longer accepts this agent, so it must not run workers.
@@ -370,7 +373,8 @@ async fn serve_links(agent: &Agent, listener: &QuicListener, stop: &Cancellation
             Role::Gateway => Upstream::Gateway,
             _ => Upstream::Agent,
         };
-        let (agent, stop) = (agent.clone(), stop.clone());
+        let agent = agent.clone();
+        let stop = stop.clone();
         links.spawn(async move {
             tracing::info!(peer = %peer.name, role = peer.role.name(), "upstream connected");
             let error = serve_link(agent, connection, upstream, stop).await;

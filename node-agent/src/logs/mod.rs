@@ -139,13 +139,16 @@ impl WorkerLog {
         stderr: Option<impl Pipe>,
         is_isolated: bool,
     ) -> LogCapture {
-        let (mut tasks, tail) = (JoinSet::new(), Tail::default());
+        let mut tasks = JoinSet::new();
+        let tail = Tail::default();
         let keep_tail = || {
             let tail = tail.clone();
             move |bytes: &[u8]| tail.push(bytes)
         };
         if let Some(pipe) = stdout {
-            let (logs, replica, origin) = (self.logs.clone(), self.replica, self.origin.clone());
+            let logs = self.logs.clone();
+            let replica = self.replica;
+            let origin = self.origin.clone();
             let pipe = InspectReader::new(pipe, keep_tail());
             tasks.spawn(async move {
                 let agent_output = &logs.0.stdout;
@@ -161,7 +164,9 @@ impl WorkerLog {
             });
         }
         if let Some(pipe) = stderr {
-            let (logs, replica, origin) = (self.logs.clone(), self.replica, self.origin.clone());
+            let logs = self.logs.clone();
+            let replica = self.replica;
+            let origin = self.origin.clone();
             let pipe = InspectReader::new(pipe, keep_tail());
             tasks.spawn(async move {
                 let agent_output = &logs.0.stderr;
@@ -273,7 +278,8 @@ pub(crate) struct LogCapture {
 impl LogCapture {
     /// Copies the pipes of a process to the output of this one, and stores nothing. Prompts appear before their line ends.
     pub(crate) fn pass_on(mut stdout: impl Pipe, mut stderr: impl Pipe) -> Self {
-        let (mut tasks, tail) = (JoinSet::new(), Tail::default());
+        let mut tasks = JoinSet::new();
+        let tail = Tail::default();
         // After an error, the worker gets the same error as if it wrote to a closed output itself.
         tasks.spawn(async move { drop(tokio::io::copy(&mut stdout, &mut tokio::io::stdout()).await) });
         tasks.spawn(async move { drop(tokio::io::copy(&mut stderr, &mut tokio::io::stderr()).await) });

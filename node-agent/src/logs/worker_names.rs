@@ -75,7 +75,8 @@ impl WorkerNames {
         let line = line.trim_ascii();
         let mut rest = line.strip_prefix('{')?;
         serde_json::from_str::<IgnoredAny>(line).ok()?;
-        let (mut end_of_fields, mut separator) = (None, "");
+        let mut end_of_fields = None;
+        let mut separator = "";
         while !rest.trim_ascii_start().starts_with('}') {
             let key: String = next_value(&mut rest)?;
             rest = rest.trim_ascii_start().strip_prefix(':')?;
@@ -109,7 +110,8 @@ impl WorkerNames {
         };
         loop {
             let (part, rest) = text.split_at(message_length(text));
-            let (message, members) = (Value::from(part), &self.members);
+            let message = Value::from(part);
+            let members = &self.members;
             let continues = if rest.is_empty() {
                 ""
             } else {

@@ -66,7 +66,8 @@ fn gain(own: Tally, reference: Tally) -> f64 {
         let weight = ratio * f64::from(own.total());
         weight / (weight + f64::from(reference.total()))
     };
-    let (healthy, flaky) = (share_of_failures(HEALTHY_RATIO), share_of_failures(FLAKY_RATIO));
+    let healthy = share_of_failures(HEALTHY_RATIO);
+    let flaky = share_of_failures(FLAKY_RATIO);
     let of_own = f64::from(own.failures) * (flaky / healthy).ln();
     // This equals `(1.0 - flaky) / (1.0 - healthy)`, but is also defined if the reference has no results.
     let of_reference = (flaky / healthy * HEALTHY_RATIO / FLAKY_RATIO).ln();

@@ -234,8 +234,10 @@ impl Probation {
 
     /// Returns the negative logarithm of the chance in [`Self::is_unlikely`], if all failures are independent.
     fn evidence_against(&self, ratio: f64) -> f64 {
-        let (own, others) = (self.own.failures, self.others.failures);
-        let (share, expected) = (own / (own + others), self.expected_share(self.others, ratio));
+        let own = self.own.failures;
+        let others = self.others.failures;
+        let share = own / (own + others);
+        let expected = self.expected_share(self.others, ratio);
         if own == 0.0 || share <= expected {
             return 0.0;
         }

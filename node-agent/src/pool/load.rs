@@ -67,10 +67,8 @@ impl Pool {
         let measurements = self.measurements.as_ref()?;
         let idle_for = self.idle_for().unwrap_or_default();
         let state = self.state.lock();
-        let (ready, lists) = (
-            state.ready.len(),
-            state.ready.iter().map(|worker| worker.batches_aside()).sum(),
-        );
+        let ready = state.ready.len();
+        let lists = state.ready.iter().map(|worker| worker.batches_aside()).sum();
         drop(state);
         let measurements = measurements.lock();
         Some(PoolLoad {

@@ -77,7 +77,8 @@ impl Pool {
 
     /// Returns whether the queue waits for more requests or for an idle worker.
     pub(super) fn holds_parts(self: &Arc<Self>, state: &mut PoolState) -> bool {
-        let (now, has_idle_worker) = (Instant::now(), state.has_idle_worker());
+        let now = Instant::now();
+        let has_idle_worker = state.has_idle_worker();
         let dues = state.queue.iter().map(|queued| queued.part.map(|part| part.due));
         let decision = parts::decide_batch(state.queue.len(), dues, self.limits, has_idle_worker, now);
         let collecting = &mut state.collecting;
@@ -95,7 +96,9 @@ impl Pool {
         };
         let now = Instant::now();
         let since = state.collecting.since.take().unwrap_or(now);
-        let (mut size, mut longest, mut total) = (0, Duration::ZERO, Duration::ZERO);
+        let mut size = 0;
+        let mut longest = Duration::ZERO;
+        let mut total = Duration::ZERO;
         for queued in batch.iter_mut().filter(|queued| queued.part.is_some()) {
             let request = &mut queued.request;
             let waited = now.saturating_duration_since(since.max(request.arrived));
@@ -107,7 +110,8 @@ impl Pool {
             }
             queued.collected = Some(waited);
             total += waited;
-            (size, longest) = (size + 1, longest.max(waited));
+            size = size + 1;
+            longest = longest.max(waited);
         }
         if size > 0 {
             metrics.record_size(size);

@@ -154,7 +154,8 @@ impl Pool {
         if !self.shares_places() {
             return;
         }
-        let (free, link_time) = (self.free_room(state), self.link_time());
+        let free = self.free_room(state);
+        let link_time = self.link_time();
         let mut line = self.places.line.lock();
         line.places.share(
             free,

@@ -223,9 +223,11 @@ impl Pool {
             None => queued.request.session().is_none(),
         };
         let (first, queued) = state.queue.next(self.limits.max_requests, can_run)?;
-        let (pinned, affinity) = (state.pinned_worker(queued).cloned(), queued.request.affinity);
+        let pinned = state.pinned_worker(queued).cloned();
+        let affinity = queued.request.affinity;
         let repeat = queued.repeat().filter(|_| pinned.is_none());
-        let (is_part, runs_alone) = (queued.part.is_some(), queued.runs_alone);
+        let is_part = queued.part.is_some();
+        let runs_alone = queued.runs_alone;
         if (is_part && self.holds_parts(state)) || (!runs_alone && self.awaits_rest(state)) {
             return None;
         }

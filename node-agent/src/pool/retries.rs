@@ -52,7 +52,8 @@ impl Pool {
         let is_turn_shared = batches.iter().filter(|batch| batch.turns.is_running()).count() > 1;
         let mut retries = Vec::new();
         for batch in &mut batches {
-            let (is_alone, is_suspect) = (batch.requests.len() == 1, batch.place.is_suspect());
+            let is_alone = batch.requests.len() == 1;
+            let is_suspect = batch.place.is_suspect();
             let mut requests = batch.take_requests();
             if requests.is_empty() {
                 continue;

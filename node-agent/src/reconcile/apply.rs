@@ -213,7 +213,9 @@ impl Replicas {
         let gpu_lost = CancellationToken::new();
         let evict = self.evict.child_token();
         let shutdown = ShutdownTokens::new(&evict);
-        let (tokens, lost, board) = (shutdown.clone(), gpu_lost.clone(), self.agent.board.clone());
+        let tokens = shutdown.clone();
+        let lost = gpu_lost.clone();
+        let board = self.agent.board.clone();
         let templates = self.templates.clone();
         let is_leaving = watch::Sender::new(false);
         let sessions = replica

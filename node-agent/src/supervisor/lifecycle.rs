@@ -78,13 +78,14 @@ pub(crate) async fn supervise(replica: Replica, templates: Arc<Templates>, shutd
         } else {
             end.error.as_str().into()
         };
-        let (stage, id, name) = (replica.pool.stage, replica.id, &replica.stage.name);
-        let (error, pause_ms) = (&*error, pause.as_millis() as u64);
-        let (pipeline, revision, node) = (
-            &replica.pool.spec.name,
-            stage.revision,
-            &replica.agent.config.node,
-        );
+        let stage = replica.pool.stage;
+        let id = replica.id;
+        let name = &replica.stage.name;
+        let error = &*error;
+        let pause_ms = pause.as_millis() as u64;
+        let pipeline = &replica.pool.spec.name;
+        let revision = stage.revision;
+        let node = &replica.agent.config.node;
         if end.ready_for.is_some() {
             let request_id = end.request_ids.as_deref();
             tracing::warn!(%pipeline, %revision, %node, %stage, name, replica = %id, pause_ms, error, request_id, "worker ended");

@@ -63,9 +63,11 @@ impl Replica {
     }
 
     async fn local_models(&self, access: &Access) -> anyhow::Result<Models> {
-        let (source, stage) = (&self.pool.spec.source, &self.stage);
+        let source = &self.pool.spec.source;
+        let stage = &self.stage;
         let python = source.python.as_ref().unwrap_or(&self.agent.config.python);
-        let (store, mut local) = (&self.shared.local_models, Vec::new());
+        let store = &self.shared.local_models;
+        let mut local = Vec::new();
         for (index, model) in stage.model_files.iter().enumerate() {
             let dir = store.provide(&stage.name, model, source, python, access);
             local.extend(dir.await?.map(|dir| (model_dir_variable(index), dir)));

@@ -100,7 +100,8 @@ pub(crate) fn worker_spec(
     replica: &Replica,
     calls: Option<&CallsSpec>,
 ) -> serde_json::Result<String> {
-    let (routes, index) = (&replica.pool.spec.routes, replica.pool.stage.stage);
+    let routes = &replica.pool.spec.routes;
+    let index = replica.pool.stage.stage;
     let mut stage = StageSpec::clone(&replica.stage);
     if stage.preload {
         stage.class += PRELOAD_REMARK;
@@ -221,10 +222,8 @@ impl Process {
         calls: Option<OwnedFd>,
     ) -> anyhow::Result<Self> {
         let inputs = &template.inputs;
-        let (socket_dir, metrics_socket) = (
-            new_socket_dir(replica, inputs),
-            open_metrics_socket(replica, inputs),
-        );
+        let socket_dir = new_socket_dir(replica, inputs);
+        let metrics_socket = open_metrics_socket(replica, inputs);
         let mut env = template.changed_variables(replica);
         env.insert(SOCKET_DIR_VARIABLE, Some(socket_dir.to_string_lossy().into()));
         env.insert(
@@ -233,7 +232,8 @@ impl Process {
         );
         let mark = Family::needs_variable().then(rand::random::<u64>);
         env.extend(mark.map(|mark| (Family::VARIABLE, Some(mark.to_string()))));
-        let (mut fds, mut pipes) = (vec![("control", control)], None);
+        let mut fds = vec![("control", control)];
+        let mut pipes = None;
         if reads_output(replica) {
             let mut pipe = |name| {
                 let (reader, writer) = std::io::pipe()?;
@@ -267,7 +267,8 @@ impl Process {
     ) -> anyhow::Result<Self> {
         let socket_dir = new_socket_dir(replica, inputs);
         let child = command.env(SOCKET_DIR_VARIABLE, &socket_dir).spawn();
-        let (python, dir) = (command.as_std().get_program().display(), &inputs.code.source.dir);
+        let python = command.as_std().get_program().display();
+        let dir = &inputs.code.source.dir;
         let mut child = child.with_context(|| format!("cannot start {python} in {dir}"))?;
         let pipes = child.stdout.take().zip(child.stderr.take());
         Ok(Self::adopt(
@@ -323,7 +324,8 @@ impl Process {
     /// Starts to read the output into the log of `replica`. Returns `None` if the process shares the agent's output.
     pub(super) fn capture_output(&mut self, replica: &Replica) -> Option<LogCapture> {
         let (stdout, stderr) = self.pipes.take()?;
-        let (stdout, stderr) = (self.mask.reader(stdout), self.mask.reader(stderr));
+        let stdout = self.mask.reader(stdout);
+        let stderr = self.mask.reader(stderr);
         Some(match &replica.log {
             Some(log) => log.capture(
                 Some(stdout),
@@ -450,8 +452,10 @@ impl Drop for Process {
 
 /// Returns the command for a worker or a template. `socket` becomes its standard input.
 fn runner_command(replica: &Replica, inputs: &Inputs, socket: OwnedFd) -> Command {
-    let (source, config) = (&inputs.code.source, &replica.agent.config);
-    let (code, python) = (&inputs.code, source.python.as_ref().unwrap_or(&config.python));
+    let source = &inputs.code.source;
+    let config = &replica.agent.config;
+    let code = &inputs.code;
+    let python = source.python.as_ref().unwrap_or(&config.python);
     let uses_node_python = code.is_foreign && replica.stage.engine.is_some();
     let mut command = config
         .inherited_env

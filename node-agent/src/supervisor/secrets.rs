@@ -24,7 +24,8 @@ impl Replica {
         let store = self.agent.secrets.as_ref().ok_or_else(no_source)?;
         let names = self.stage.secrets.values().map(|used| &used.name);
         let names = Vec::from_iter(names.map(SecretName::as_str)).join(", ");
-        let (mut line, mut pause) = (format!("needs the secrets {names}"), Duration::ZERO);
+        let mut line = format!("needs the secrets {names}");
+        let mut pause = Duration::ZERO;
         loop {
             let attempt = async {
                 tokio::time::sleep(pause).await;
@@ -40,7 +41,8 @@ impl Replica {
             if pause.is_zero() {
                 tracing::warn!(stage = %self.pool.stage, replica = %self.id, reason, "worker waits for its secrets");
             }
-            (line, pause) = (format!("needs the secrets {names}, but {reason}"), RETRY_PAUSE);
+            line = format!("needs the secrets {names}, but {reason}");
+            pause = RETRY_PAUSE;
         }
     }
 }

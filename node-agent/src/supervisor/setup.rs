@@ -21,8 +21,10 @@ impl Replica {
         key: StageKey,
         id: ReplicaId,
     ) -> Option<Self> {
-        let (deployment, config) = (topology.deployment(key.revision)?, &agent.config);
-        let (spec, stage) = (&deployment.spec, deployment.spec.stage(key.stage)?.clone());
+        let deployment = topology.deployment(key.revision)?;
+        let config = &agent.config;
+        let spec = &deployment.spec;
+        let stage = deployment.spec.stage(key.stage)?.clone();
         let declared = Some(stage.needs.memory).filter(|&bytes| bytes > 0);
         let placement = deployment.placement(key.stage, id, &config.node);
         Some(Self {
@@ -70,7 +72,8 @@ impl Replica {
 
     /// Returns the variables that select the GPUs for a process that starts now.
     pub(super) fn gpu_variables(&self) -> Vec<(&'static str, String)> {
-        let (devices, stage) = (self.agent.devices.borrow(), &self.stage);
+        let devices = self.agent.devices.borrow();
+        let stage = &self.stage;
         let inherits_limit = std::env::var_os(VISIBLE_DEVICES).is_some();
         let Some(assigned) = gpus::devices_of_worker(&devices, &self.gpus, inherits_limit) else {
             return Vec::new();

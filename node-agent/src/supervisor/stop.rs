@@ -80,7 +80,8 @@ impl Replica {
     /// Returns whether a worker of this node may still call the stage, directly or through other stages. The stage itself
     /// looks idle between two calls of a request.
     pub(crate) fn may_get_calls(&self) -> bool {
-        let (spec, callee) = (&self.pool.spec, self.pool.stage);
+        let spec = &self.pool.spec;
+        let callee = self.pool.stage;
         let is_caller = |worker: &&WorkerStatus| {
             worker.stage.revision == callee.revision
                 && worker.stage != callee

@@ -142,10 +142,12 @@ impl Publisher {
         if !is_portable() && !stream.peer_cred().is_ok_and(|peer| peer.uid() == user) {
             return;
         }
-        let (mut stream, mut page) = (stream.take(MAX_PAGE_BYTES as u64), String::new());
+        let mut stream = stream.take(MAX_PAGE_BYTES as u64);
+        let mut page = String::new();
         let read = tokio::time::timeout(READ_TIMEOUT, stream.read_to_string(&mut page)).await;
         if matches!(read, Ok(Ok(_))) && page.ends_with(END_OF_PAGE) {
-            let (labels, mask) = (self.labels.clone(), self.mask.clone());
+            let labels = self.labels.clone();
+            let mask = self.mask.clone();
             let parse = move || ReplicaMetrics::parse(&mask.text(page), Source::Worker, &labels);
             if let Ok(page) = tokio::task::spawn_blocking(parse).await {
                 self.totals.update(page);

@@ -299,7 +299,8 @@ pub(super) struct UnsentBytes {
 impl UnsentBytes {
     pub(super) fn new(bytes: usize, batches: &Arc<IncomingBatches>) -> Self {
         batches.unsent_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let (batches, since) = (batches.clone(), Instant::now());
+        let batches = batches.clone();
+        let since = Instant::now();
         batches.unsent_since.lock().push(since);
         Self {
             bytes,

@@ -134,7 +134,8 @@ impl LinkResponder {
 impl UnsentEvents {
     /// Counts an event as unsent. Returns false if the request has too many unsent events.
     fn add(&self, bytes: usize) -> bool {
-        let (before, now) = (self.bytes.fetch_add(bytes, Ordering::Relaxed), now_micros());
+        let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        let now = now_micros();
         if before == 0 {
             self.last_sent.store(now, Ordering::Relaxed);
             // A single event may have any size.
@@ -169,7 +170,8 @@ impl ResponseSink for LinkResponder {
         let mut spans = outcome.spans;
         if self.is_traced {
             // This agent used the time that no other span covers.
-            let (stage, total) = (self.batch.stage.stage, self.batch.received.elapsed());
+            let stage = self.batch.stage.stage;
+            let total = self.batch.received.elapsed();
             spans.push(Span::of_rest(SpanKind::Agent, stage, total, &spans));
         }
         // The upstream needs a response even to a cancelled request, but not its result.

@@ -30,7 +30,8 @@ impl RoundTrip {
     pub(super) fn begin_ping(&mut self, now: Instant) -> bool {
         let is_due = !self.is_waiting && self.last_ping.is_none_or(|at| now >= at + PING_INTERVAL);
         if is_due {
-            (self.last_ping, self.is_waiting) = (Some(now), true);
+            self.last_ping = Some(now);
+            self.is_waiting = true;
         }
         is_due
     }

@@ -58,7 +58,8 @@ pub async fn serve_link(
     tokio::spawn(drain_when_outdated(outdated.clone(), stop.clone()));
     receiver.use_arena(agent.arenas());
     let batches = Arc::<IncomingBatches>::default();
-    let (link, rooms) = (batches.link(), Arc::<Rooms>::default());
+    let link = batches.link();
+    let rooms = Arc::<Rooms>::default();
     let supports_places = sender.supports_places();
     let mut windows = agent
         .windows

@@ -26,7 +26,9 @@ impl DispatcherState {
         config: &StageConfig,
         now: Instant,
     ) -> ControlFlow<Option<Instant>, (TargetId, QueuePosition)> {
-        let (targets, queue, limits) = (&self.targets, &mut self.queue.waiting, config.limits);
+        let targets = &self.targets;
+        let queue = &mut self.queue.waiting;
+        let limits = config.limits;
         queue.retain_homes(|home| targets.is_open(TargetId(home)));
         let is_idle = |id: &TargetId| targets.load(*id).in_flight < targets.load(*id).replicas;
         // The other half of a full queue stays here, where admission can see which API key has filled it.

@@ -172,7 +172,8 @@ impl Dispatcher {
     /// Accepts requests again after [`migrate_queued`](Self::migrate_queued).
     pub(crate) fn reinstate(&self) {
         let mut state = self.state.lock();
-        (state.is_replaced, state.has_fallback) = (false, false);
+        state.is_replaced = false;
+        state.has_fallback = false;
     }
 
     /// Returns whether a target has a ready replica and is not silent.
@@ -213,7 +214,8 @@ impl Dispatcher {
             let was_ready = state.targets.total().replicas > 0;
             change(state);
             if !state.is_stopped && (was_ready || state.targets.total().replicas > 0) {
-                (state.last_ready, state.was_ever_ready) = (Some(now), true);
+                state.last_ready = Some(now);
+                state.was_ever_ready = true;
             }
         });
     }
@@ -328,7 +330,8 @@ impl Dispatcher {
             let for_list = state.queue.lists.front();
             let for_list = for_list.and_then(|&(giver, _)| state.targets.pick_for_list(giver));
             let is_retry = for_list.is_some() || !state.queue.retries.is_empty();
-            let (mut home, mut with_room) = (None, None);
+            let mut home = None;
+            let mut with_room = None;
             let mut requests = if for_list.is_some() {
                 Vec::from_iter(state.queue.lists.pop_front().map(|(_, request)| request))
             } else if is_retry {

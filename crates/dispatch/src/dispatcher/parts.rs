@@ -47,7 +47,8 @@ impl Dispatcher {
             .take()
             .map(|since| now.saturating_duration_since(since));
         self.record_waits(state, &mut requests, now, collected);
-        let (size, load) = (requests.len(), state.targets.load(picked.id));
+        let size = requests.len();
+        let load = state.targets.load(picked.id);
         let unfinished = state.targets.start_part(picked.id, size);
         let number = state.targets.number_batch(picked.id, size);
         state.throttle.record_part(size, unfinished, limits, now);

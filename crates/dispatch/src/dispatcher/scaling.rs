@@ -67,7 +67,8 @@ impl Dispatcher {
     /// Updates the averages of the load. Returns them if the pipeline has `max_replicas`, and the stage recent requests.
     pub(crate) fn sample_load(&self, now: Instant) -> Option<QueueLoad> {
         let mut state = self.config.is_autoscaled.then(|| self.state.lock())?;
-        let (queued, in_flight) = (state.queue.len(), state.targets.total().in_flight);
+        let queued = state.queue.len();
+        let in_flight = state.targets.total().in_flight;
         let pinned = Arc::strong_count(&state.pinned_waits) - 1;
         state
             .load

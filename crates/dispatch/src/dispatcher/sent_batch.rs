@@ -41,7 +41,8 @@ pub(super) struct SentBatch {
 
 impl SentBatch {
     pub(super) fn into_owner(mut self, number: u64, job_turn: Option<JobTurn>) -> Arc<Self> {
-        (self.number, self.job_turn) = (number, job_turn);
+        self.number = number;
+        self.job_turn = job_turn;
         Arc::new(self)
     }
 }
@@ -149,7 +150,8 @@ impl Dispatcher {
     /// Retries, migrates or fails requests that a target has returned.
     fn take_back(&self, requests: Vec<Request>, batch: &SentBatch, cause: FailureCause) {
         self.update(|state, actions, now| {
-            let (mut together, mut retries) = (Vec::new(), 0);
+            let mut together = Vec::new();
+            let mut retries = 0;
             // Targets give back each list separately.
             let may_be_list = batch.is_movable && cause == FailureCause::Rejected && requests.len() == 1;
             for mut request in requests {

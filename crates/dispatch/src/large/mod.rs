@@ -37,10 +37,8 @@ const PLACEHOLDER: RouteIndex = RouteIndex(u16::MAX);
 
 /// Replaces the payload with the route (2 bytes) and the size (8 bytes).
 pub fn to_placeholder(item: &mut Item) {
-    let (route, size) = (
-        item.route.0.to_le_bytes(),
-        (item.payload.len() as u64).to_le_bytes(),
-    );
+    let route = item.route.0.to_le_bytes();
+    let size = (item.payload.len() as u64).to_le_bytes();
     item.payload = Payload::Bytes([&route[..], &size].concat().into());
     item.route = PLACEHOLDER;
 }
@@ -49,7 +47,8 @@ pub fn to_placeholder(item: &mut Item) {
 #[inline]
 pub fn from_placeholder(item: &mut Item) -> Option<usize> {
     let mut fields = (item.route == PLACEHOLDER).then(|| item.payload.to_bytes())?;
-    let (route, size) = (fields.try_get_u16_le().ok()?, fields.try_get_u64_le().ok()?);
+    let route = fields.try_get_u16_le().ok()?;
+    let size = fields.try_get_u64_le().ok()?;
     let size = usize::try_from(size).ok().filter(|&size| size <= MAX_BYTES)?;
     item.route = RouteIndex(route);
     Some(size)

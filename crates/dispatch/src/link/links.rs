@@ -169,7 +169,9 @@ async fn use_link(
         // A link that is no longer needed stays on TCP. But if its UDP stops, its last streams still need the TCP fallback.
         let unneeded = if is_tcp_only { &stop.idle } else { &stop.now };
         let successor = unneeded.run_until_cancelled(successor);
-        let (registry, node, stop) = (registry.clone(), node.id.clone(), stop.clone());
+        let registry = registry.clone();
+        let node = node.id.clone();
+        let stop = stop.clone();
         let running = tokio::spawn(async move { run(connection, &registry, &node, &stop).await });
         connection = tokio::select! {
             ended = outdated.run_until_cancelled(running) => break ended?,

@@ -80,8 +80,10 @@ impl Link {
     /// Handles responses of the node.
     fn on_responses(&self, number: u64, responses: Vec<ItemResponse>) {
         let now = Instant::now();
-        let (mut answered, mut rejected) = (Vec::new(), Vec::new());
-        let (mut lost, mut unplaced) = (Vec::new(), Vec::new());
+        let mut answered = Vec::new();
+        let mut rejected = Vec::new();
+        let mut lost = Vec::new();
+        let mut unplaced = Vec::new();
         // Rejected requests that may have caused a worker of the node to fail, and long lists. Each is sent separately.
         let mut singles = Vec::new();
         let (owner, finished) = {
@@ -189,7 +191,8 @@ impl Link {
     ///
     /// Items are reported again until the node has responded, because a large batch may arrive after the first report.
     fn cancel_expired(&self, now: Instant) {
-        let (mut expired, mut frames) = (Vec::new(), Vec::new());
+        let mut expired = Vec::new();
+        let mut frames = Vec::new();
         {
             let mut batches = self.batches.lock();
             if std::mem::take(&mut batches.has_new) {

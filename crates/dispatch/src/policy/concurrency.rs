@@ -91,7 +91,8 @@ impl Concurrency {
                 limit.requests = (limit.requests - 1.0).max(limit.first_requests);
             } else if limit.losses >= MIN_STREAK.max(self.answers.len() / 5) {
                 // The requests themselves are slow.
-                (self.limit, self.no_limit_until) = (None, Some(now + patience * PAUSE_ROUNDS));
+                self.limit = None;
+                self.no_limit_until = Some(now + patience * PAUSE_ROUNDS);
                 return;
             }
         }
@@ -122,7 +123,8 @@ impl Concurrency {
     pub fn review(&mut self, starts: impl ExactSizeIterator<Item = Instant>, now: Instant) -> Option<usize> {
         self.limit
             .take_if(|limit| now > limit.last_reached + limit.patience * UNUSED_ROUNDS);
-        let (limit, open) = (self.limit.as_mut()?, starts.len());
+        let limit = self.limit.as_mut()?;
+        let open = starts.len();
         // Long streams and WebSockets do not wait in the queue, and must not use up the limit.
         let most = limit.requests as usize + starts.filter(|&at| now > at + limit.patience * 2).count();
         if open + 1 >= most {

@@ -142,7 +142,8 @@ struct Count {
 impl Count {
     fn add(&mut self, requests: usize, period: Duration, now: Instant) -> usize {
         if self.until.is_none_or(|until| until <= now) {
-            (self.requests, self.until) = (0, Some(now + period));
+            self.requests = 0;
+            self.until = Some(now + period);
         }
         self.requests += requests;
         self.requests

@@ -100,7 +100,8 @@ fn is_from_worker(code: ErrorCode) -> bool {
 
 /// Lets the spans follow each other within `time`. Transport becomes a gap, and waits in successive queues become one step.
 fn place(spans: &[Span], time: Range<Instant>) -> Vec<Step> {
-    let (mut steps, mut start) = (Vec::<Step>::new(), time.start);
+    let mut steps = Vec::<Step>::new();
+    let mut start = time.start;
     for span in spans {
         // The other half of a link's time belongs to the response.
         let parts = if span.kind == SpanKind::Link { 2 } else { 1 };

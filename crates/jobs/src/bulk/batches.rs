@@ -128,7 +128,9 @@ impl Store {
         routes: &Routes,
     ) -> Result<Option<BulkBatch>> {
         let mut tx = self.db().write().await?;
-        let (now, json, input) = (tx.now(), encode(request), &request.input_file);
+        let now = tx.now();
+        let json = encode(request);
+        let input = &request.input_file;
         let sql = format!(
             "{SELECT} WHERE input_file = $1 AND owner = $2 AND request = $3 ORDER BY id DESC LIMIT 1"
         );
@@ -288,7 +290,8 @@ pub(super) async fn finish(mut tx: Tx, batch: &BulkBatch) -> Result<()> {
     let Some(batch) = find(&mut tx, &batch.id, &batch.owner).await? else {
         return Ok(());
     };
-    let (now, kept_until) = (tx.now(), tx.now().saturating_add(batch.request.keep_ms));
+    let now = tx.now();
+    let kept_until = tx.now().saturating_add(batch.request.keep_ms);
     let sql = "UPDATE mosec_batches SET finished = $2, kept_until = $3 WHERE id = $1 AND finished IS NULL RETURNING reserved_bytes, routes";
     let Some(row) = tx.query(sql, params![&batch.id, now, kept_until]).await?.pop() else {
         return Ok(());

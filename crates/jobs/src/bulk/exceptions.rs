@@ -19,10 +19,12 @@ pub(crate) type Exceptions = BTreeMap<String, String>;
 
 /// Adds those of the next lines, unless they are too late in the file to be grouped.
 pub(super) async fn add(tx: &mut Tx, batch: &BulkBatch, exceptions: &Exceptions) -> Result<()> {
-    let (file, limit) = (batch.files()[1].0, ERROR_BYTES + CHUNK_BYTES as u64);
+    let file = batch.files()[1].0;
+    let limit = ERROR_BYTES + CHUNK_BYTES as u64;
     let sql = "SELECT id FROM mosec_files WHERE id = $1 AND expires > 0 AND bytes < $2";
     if !exceptions.is_empty() && !tx.query(sql, params![file, limit]).await?.is_empty() {
-        let (start, data) = (-1 - batch.written as i64, Bytes::from(encode(exceptions)));
+        let start = -1 - batch.written as i64;
+        let data = Bytes::from(encode(exceptions));
         let sql = "INSERT INTO mosec_file_chunks (file, start, data) VALUES ($1, $2, $3)";
         tx.query(sql, params![file, start, data]).await?;
     }

@@ -114,7 +114,8 @@ pub(super) async fn create(tx: &mut Tx, owner: &str, purpose: &str, expires: i64
     } else {
         "file-"
     };
-    let (id, now) = (ordered_id(prefix, tx.now()), tx.now());
+    let id = ordered_id(prefix, tx.now());
+    let now = tx.now();
     let sql = "INSERT INTO mosec_files (id, owner, purpose, created, expires) VALUES ($1, $2, $3, $4, $5)";
     tx.query(sql, params![&id, owner, purpose, now, expires]).await?;
     counters::add_bytes(tx, owner, ROW_BYTES);

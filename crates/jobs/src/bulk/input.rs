@@ -51,7 +51,9 @@ pub(super) fn check(
     is_wanted: impl Fn(&str) -> bool,
     mut emit: impl FnMut(LineGroup),
 ) -> Vec<Problem> {
-    let (mut problems, mut part, mut ids) = (Vec::new(), LineGroup::default(), SeenIds::new());
+    let mut problems = Vec::new();
+    let mut part = LineGroup::default();
+    let mut ids = SeenIds::new();
     let mut number = 0;
     for (index, record) in Reader::new(Box::new(file)).enumerate() {
         let can_continue = matches!(record, Err(ReadError::Invalid { .. }));
@@ -133,7 +135,8 @@ fn parse<'a>(
             problem("missing_required_parameter", name, &text)
         })
     };
-    let (id, body) = (required("custom_id")?, required("body")?);
+    let id = required("custom_id")?;
+    let body = required("body")?;
     let Some(custom_id) = string(id).filter(|id| id.len() <= MAX_ID_BYTES && !id.contains('\0')) else {
         let text = format!(
             "custom_id is {:.60}: use text in quotes, of up to {MAX_ID_BYTES} bytes",

@@ -41,10 +41,8 @@ pub(super) fn render(lines: Vec<FinishedLine>, request_id: FindRequestId) -> Out
                         .map(|text| (line.id.clone(), text.to_owned()));
                     output.exceptions.extend(exception);
                     warning.extend(cause.map(|cause| format!(r#","warning":{}"#, encode(&cause))));
-                    let (code, id) = (
-                        response.code,
-                        encode(&request_id(&response.message.head).unwrap_or_default()),
-                    );
+                    let code = response.code;
+                    let id = encode(&request_id(&response.message.head).unwrap_or_default());
                     (
                         code / 100 != 2,
                         format!(r#"{{"status_code":{code},"request_id":{id},"body":{body}}}"#),
@@ -69,7 +67,8 @@ pub(super) fn render(lines: Vec<FinishedLine>, request_id: FindRequestId) -> Out
                 "the request was interrupted, and has no attempt left",
             ),
         };
-        let (id, custom_id) = (line.id, encode(&line.custom_id));
+        let id = line.id;
+        let custom_id = encode(&line.custom_id);
         let text = &mut output.texts[usize::from(is_error)];
         *text += &format!(
             r#"{{"id":"{id}","custom_id":{custom_id},"response":{response},"error":{error}{warning}}}"#

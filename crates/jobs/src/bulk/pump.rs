@@ -66,7 +66,8 @@ impl Pump {
         if rows.is_empty() {
             return Ok(MAX_PAUSE);
         }
-        let (now, mut failure) = (self.store.db().now().await?, None);
+        let now = self.store.db().now().await?;
+        let mut failure = None;
         let open = u32::try_from(rows.len()).unwrap_or(u32::MAX);
         for row in rows {
             let id = row.text(0);

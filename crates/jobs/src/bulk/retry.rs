@@ -79,7 +79,8 @@ impl Store {
         bytes: u64,
         mut visit: impl FnMut(Value),
     ) -> Result<()> {
-        let (mut offset, mut line) = (0, Vec::new());
+        let mut offset = 0;
+        let mut line = Vec::new();
         while offset < bytes {
             let chunk = self.read_file(batch.files()[1].0, offset).await?;
             if chunk.is_empty() {

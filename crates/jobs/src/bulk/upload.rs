@@ -138,7 +138,8 @@ impl Drop for Upload {
         if !self.is_finished
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            let (store, id) = (self.store.clone(), std::mem::take(&mut self.id));
+            let store = self.store.clone();
+            let id = std::mem::take(&mut self.id);
             let unused = params![&id, self.content.purpose()];
             // If this fails, the file expires.
             runtime.spawn(async move {

@@ -80,7 +80,8 @@ impl Store {
             }
         }
         // One item in each channel lets the three steps overlap.
-        let ((chunk_sender, chunks), (group_sender, mut groups)) = (mpsc::channel(1), mpsc::channel(1));
+        let (chunk_sender, chunks) = mpsc::channel(1);
+        let (group_sender, mut groups) = mpsc::channel(1);
         let endpoint = batch.request.endpoint.clone();
         let checked = tokio::task::spawn_blocking(move || {
             let mut groups = Groups {
@@ -222,7 +223,8 @@ impl Groups {
             .iter()
             .map(|it| (it.route.clone(), it.lines.len()))
             .collect();
-        let (start, data) = (self.lines, Bytes::from(encode(part)));
+        let start = self.lines;
+        let data = Bytes::from(encode(part));
         self.bytes += data.len();
         self.lines += part.lines;
         self.routes.extend(part.routes.iter().map(|it| it.route.clone()));

@@ -26,10 +26,8 @@ pub(super) fn read(file: &Path, config: &Config) -> io::Result<String> {
         Host::Tcp(name) => vec![name.as_str()],
         Host::Unix(directory) => vec![directory.to_str().unwrap_or_default(), "localhost"],
     };
-    let (port, database) = (
-        config.get_ports()[0].to_string(),
-        config.get_dbname().unwrap_or(&user),
-    );
+    let port = config.get_ports()[0].to_string();
+    let database = config.get_dbname().unwrap_or(&user);
     text.lines()
         .find_map(|line| {
             names
@@ -54,7 +52,8 @@ fn password_in(mut line: &str, wanted: [&str; 4]) -> Option<String> {
 
 /// Returns the first field without its escapes, and the text after its colon.
 fn split_field(line: &str) -> (String, Option<&str>) {
-    let (mut field, mut letters) = (String::new(), line.chars());
+    let mut field = String::new();
+    let mut letters = line.chars();
     while let Some(letter) = letters.next() {
         match letter {
             ':' => return (field, Some(letters.as_str())),

@@ -83,7 +83,8 @@ impl Servers {
     /// Returns the hosts in the order in which to try them, and the reason if one has no password. It blocks and reads
     /// the file each time, because passwords can be short-lived tokens.
     pub(crate) fn with_passwords(&self) -> (Vec<Config>, Option<String>) {
-        let (mut hosts, mut advice) = (self.hosts.clone(), None);
+        let mut hosts = self.hosts.clone();
+        let mut advice = None;
         if let Some(file) = &self.password_file {
             for host in hosts.iter_mut().filter(|host| !has_password(host)) {
                 match passwords::read(file, host) {

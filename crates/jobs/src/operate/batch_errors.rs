@@ -60,7 +60,8 @@ pub(super) async fn group_errors(
 }
 
 async fn read_groups(store: &Store, batch: &BulkBatch, limit: usize) -> Result<Vec<ErrorGroup>> {
-    let (mut groups, exceptions) = (Vec::new(), store.exceptions(batch).await?);
+    let mut groups = Vec::new();
+    let exceptions = store.exceptions(batch).await?;
     let add = |line: Value| {
         let id = line["id"].as_str().unwrap_or_default();
         let error = errors::of_line(&line, exceptions.get(id).map(String::as_str));

@@ -26,7 +26,8 @@ pub(super) async fn run(store: &Store, selection: &Selection<'_>) -> Result<Answ
         ..Answer::default()
     };
     for listed in &page {
-        let (batch, item) = (&listed.batch, describe(listed));
+        let batch = &listed.batch;
+        let item = describe(listed);
         let has_errors = batch.failed > 0 && listed.routes.mended_by.is_none();
         if !selection.contains(&item) || (selection.action == Action::Errors && !has_errors) {
             continue;

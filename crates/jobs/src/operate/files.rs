@@ -11,7 +11,8 @@ use crate::{Result, Store};
 const DELETIONS: usize = 8;
 
 pub(super) async fn run(store: &Store, selection: &Selection<'_>) -> Result<Answer> {
-    let (mut answer, filter) = (Answer::default(), selection.filter);
+    let mut answer = Answer::default();
+    let filter = selection.filter;
     let limit = match selection.action {
         _ if !selection.has_route(&[], None) || filter.state.is_some() || filter.error.is_some() => {
             return Ok(answer);

@@ -27,7 +27,8 @@ pub(super) async fn run(store: &Store, selection: &Selection<'_>) -> Result<Answ
         }
         None => scan(store.db(), selection).await?,
     };
-    let (mut answer, mut bytes) = (Answer::default(), 0);
+    let mut answer = Answer::default();
+    let mut bytes = 0;
     for row in &rows {
         if answer.items.len() == selection.limit || (selection.action.is_change() && bytes >= PAGE_BYTES) {
             next = Some(row.int(0) + 1);
@@ -114,10 +115,8 @@ fn select(condition: &str) -> String {
 }
 
 fn read(row: &Row) -> ListedItem {
-    let ((pipeline, route), state) = (
-        parse_queue(&row.text(2)).unzip(),
-        Status::from_stored(&row.text(3)),
-    );
+    let (pipeline, route) = parse_queue(&row.text(2)).unzip();
+    let state = Status::from_stored(&row.text(3));
     let outcome = JobOutcome::from_stored(row.int(12), row.bytes(14), row.bytes(13));
     ListedItem {
         id: row.text(1),

@@ -25,7 +25,8 @@ pub(crate) fn take_statements() -> BTreeMap<String, Vec<SqlValue>> {
 /// Runs a statement and rolls it back. Returns SQLite's number of steps, or the rows in PostgreSQL's plan.
 pub(crate) async fn work(db: &Db, sql: &str, params: Vec<SqlValue>) -> anyhow::Result<u64> {
     if let Some(path) = db.path() {
-        let (connection, sql) = (rusqlite::Connection::open(path)?, sql.replace('$', "?"));
+        let connection = rusqlite::Connection::open(path)?;
+        let sql = sql.replace('$', "?");
         let count = move || {
             connection.execute_batch("BEGIN IMMEDIATE")?;
             let mut statement = connection.prepare(&sql)?;

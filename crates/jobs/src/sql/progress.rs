@@ -36,7 +36,8 @@ impl TransferProgress {
         silence: Duration,
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        let (mut work, mut since) = (pin!(work), Instant::now());
+        let mut work = pin!(work);
+        let mut since = Instant::now();
         loop {
             match timeout_at(since + silence, &mut work).await {
                 Ok(result) => return result,

@@ -107,7 +107,8 @@ pub(super) fn fetch(statement: &mut Statement<'_>, params: &[SqlValue]) -> Resul
         }
     }
     let columns = statement.column_count();
-    let (mut cursor, mut rows) = (statement.raw_query(), Vec::new());
+    let mut cursor = statement.raw_query();
+    let mut rows = Vec::new();
     while let Some(row) = cursor.next()? {
         let values = (0..columns).map(|column| match row.get_ref(column)? {
             ValueRef::Null => Ok(SqlValue::Int(None)),

@@ -80,7 +80,8 @@ impl Tx {
     pub(crate) async fn query_rows(&mut self, sql: &str, mut rows: Vec<Vec<SqlValue>>) -> Result<Vec<Row>> {
         let mut found = Vec::new();
         for chunk in rows.chunks_mut(MAX_ROWS) {
-            let (mut params, mut tuples) = (Vec::new(), Vec::new());
+            let mut params = Vec::new();
+            let mut tuples = Vec::new();
             for row in chunk {
                 tuples.push(tuple(params.len(), row.len()));
                 params.append(row);

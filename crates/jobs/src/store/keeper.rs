@@ -22,7 +22,8 @@ const RUNNING: &str = "status = 'running' AND runner = $1";
 pub(super) async fn run(shared: Arc<StoreShared>) {
     let tick = (shared.options.lease / 4).clamp(Duration::from_millis(10), Duration::from_secs(1));
     let store = shared.db.location();
-    let (mut silence, mut has_failed) = (Silence::default(), false);
+    let mut silence = Silence::default();
+    let mut has_failed = false;
     loop {
         let next = Instant::now() + tick;
         if !has_failed && shared.holds.is_empty() && shared.db.activity.lock().is_idle() {
@@ -103,7 +104,8 @@ async fn check_own_jobs(shared: &StoreShared, tx: &mut Tx) -> Result<Vec<(end::J
     let jobs = end::select(tx, RUNNING, params![shared.runner]).await?;
     let current: HashSet<_> = jobs.iter().map(|job| job.fence).collect();
     shared.holds.revoke_if(|fence| !current.contains(fence));
-    let (mut abandoned, mut progress) = (Vec::new(), Vec::new());
+    let mut abandoned = Vec::new();
+    let mut progress = Vec::new();
     for job in jobs {
         match shared.holds.get(job.fence) {
             Ok(hold) if hold.progress() != job.progress => {

@@ -28,7 +28,8 @@ impl Store {
     /// Registers a gateway of `service`. If another service has just used the store, waits until it is clear whether that
     /// one still runs, and then returns [`Error::OtherService`].
     pub async fn join(&self, service: &str) -> Result<()> {
-        let (started, mut first) = (Instant::now(), None);
+        let started = Instant::now();
+        let mut first = None;
         loop {
             match self.try_join(service).await {
                 // Clients must still be able to read and delete their results.

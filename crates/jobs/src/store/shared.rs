@@ -67,7 +67,8 @@ impl StoreShared {
         let Some(path) = self.db.path() else {
             return Ok(None);
         };
-        let (path, runner) = (path.to_owned(), self.runner);
+        let path = path.to_owned();
+        let runner = self.runner;
         let announce = || blocking(move || Presence::announce(&path, runner).map_err(Error::unavailable));
         Ok(self.presence.get_or_try_init(announce).await?.as_ref())
     }

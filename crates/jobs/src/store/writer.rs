@@ -101,8 +101,11 @@ async fn commit(
 ) -> Result<Answers> {
     // These clients have left, or have got an error.
     group.retain(|write| !matches!(write, Write::Submit(_, reply) if reply.is_closed()));
-    let (mut submissions, mut attempts, mut demands, mut starts, mut tries) =
-        (Vec::new(), Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut submissions = Vec::new();
+    let mut attempts = Vec::new();
+    let mut demands = Vec::new();
+    let mut starts = Vec::new();
+    let mut tries = Vec::new();
     for write in &*group {
         match write {
             Write::Submit(submission, _) => submissions.push(&**submission),

@@ -110,7 +110,9 @@ pub(crate) async fn read_requests(db: &Db, mut claims: Vec<Claim>) -> Result<Vec
         let Some(row) = rows.get(&claim.hold.fence().seq) else {
             return false;
         };
-        (claim.request.head, claim.request.body, claim.unread) = (row.bytes(1), row.bytes(2), 0);
+        claim.request.head = row.bytes(1);
+        claim.request.body = row.bytes(2);
+        claim.unread = 0;
         true
     });
     Ok(claims)
@@ -121,7 +123,8 @@ pub(crate) async fn other_runners(db: &Db, runner: i64) -> Result<HashMap<String
         AND runner IN (SELECT id FROM mosec_runners WHERE renewed > $2) GROUP BY route";
     let rows = db.read(sql, params![runner, db.now().await? - SILENT]).await?;
     let by_route = rows.iter().map(|row| {
-        let (gateways, jobs) = (row.int(1) as usize, row.int(2) as usize);
+        let gateways = row.int(1) as usize;
+        let jobs = row.int(2) as usize;
         (row.text(0), OtherRunners { gateways, jobs })
     });
     Ok(by_route.collect())

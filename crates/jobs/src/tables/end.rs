@@ -100,7 +100,8 @@ pub(crate) async fn release(tx: &mut Tx, attempts: &[&(Hold, Release)]) -> Resul
         .iter()
         .map(|(hold, _)| jobs.contains_key(&hold.fence()))
         .collect();
-    let (mut ended, mut returned) = (Vec::new(), Vec::new());
+    let mut ended = Vec::new();
+    let mut returned = Vec::new();
     for (hold, release) in attempts {
         if let Some(job) = jobs
             .remove(&hold.fence())
@@ -123,7 +124,9 @@ pub(crate) async fn release(tx: &mut Tx, attempts: &[&(Hold, Release)]) -> Resul
 
 /// Returns running jobs to their places in the queue, or ends those that may not start again.
 pub(crate) async fn requeue(tx: &mut Tx, jobs: Vec<(JobRow, Retry)>) -> Result<()> {
-    let (mut counted, mut refunded, mut exhausted) = (Vec::new(), Vec::new(), Vec::new());
+    let mut counted = Vec::new();
+    let mut refunded = Vec::new();
+    let mut exhausted = Vec::new();
     for (job, retry) in jobs {
         match retry {
             _ if !retry.is_allowed(job.attempt, job.max_attempts) => exhausted.push(job),
@@ -147,7 +150,8 @@ pub(crate) async fn end(tx: &mut Tx, jobs: Vec<JobRow>, outcome: &JobOutcome) ->
 
 /// `change` is the SQL for a further column, in which `$2` is the time.
 async fn store_outcomes(tx: &mut Tx, ended: &[(JobRow, JobOutcome)], change: &str) -> Result<()> {
-    let (mut messages, mut webhooks) = (Vec::new(), Vec::new());
+    let mut messages = Vec::new();
+    let mut webhooks = Vec::new();
     let mut by_status: HashMap<Status, Vec<SqlValue>> = HashMap::new();
     for (job, outcome) in ended {
         let (code, message) = outcome.to_stored();

@@ -86,7 +86,8 @@ pub(super) async fn find_spare(tx: &mut Tx, owner: &str, bytes: u64) -> Result<O
     let sql = format!(
         "SELECT id, bytes FROM mosec_files WHERE {whose} = $1 AND id > $2 AND expires <> 0 ORDER BY id LIMIT $3"
     );
-    let (mut ids, mut freed) = (Vec::new(), 0);
+    let mut ids = Vec::new();
+    let mut freed = 0;
     let most = bytes.div_ceil(FILE_ROW_BYTES as u64);
     let mut rows = bodies::spare(tx, owner).await?;
     rows.extend(tx.query(&sql, params![owner, BEFORE_JOBS, most]).await?);

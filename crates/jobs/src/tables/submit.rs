@@ -46,7 +46,9 @@ pub(crate) async fn submit(
 ) -> Result<Vec<Result<Submitted>>> {
     let mut known = find_known(tx, submissions, is_repeated).await?;
     let mut rows = NewRows::new(tx).await?;
-    let (mut lengths, mut answers, mut files) = (HashMap::new(), Vec::new(), Vec::new());
+    let mut lengths = HashMap::new();
+    let mut answers = Vec::new();
+    let mut files = Vec::new();
     for submission in submissions {
         let Submission { id, key, job } = submission;
         let name = key.as_ref().unwrap_or(id);

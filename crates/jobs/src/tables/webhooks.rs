@@ -67,7 +67,8 @@ pub(crate) async fn record(tx: &mut Tx, tries: &[&(Webhook, bool)]) -> Result<()
         .await?;
     let stored = BTreeMap::from_iter(rows.iter().map(|row| (row.text(0), row.int(1))));
     // Each statement costs a round trip, during which no other gateway can write.
-    let (mut done, mut postponed) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+    let mut done = Vec::new();
+    let mut postponed = BTreeMap::<_, Vec<_>>::new();
     for (webhook, is_delivered) in tries
         .iter()
         .filter(|(it, _)| stored.get(&it.job) == Some(&it.created))

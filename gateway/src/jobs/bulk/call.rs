@@ -88,10 +88,8 @@ impl BulkError {
                 )
             }
             Self::Method(allowed) => {
-                let (code, text) = (
-                    ErrorCode::MethodNotAllowed.name(),
-                    format!("this path accepts only {allowed}"),
-                );
+                let code = ErrorCode::MethodNotAllowed.name();
+                let text = format!("this path accepts only {allowed}");
                 let mut response = failure::respond(StatusCode::METHOD_NOT_ALLOWED, code, text, format);
                 response
                     .headers_mut()

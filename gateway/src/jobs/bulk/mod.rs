@@ -63,7 +63,8 @@ pub(super) async fn handle(shared: &Arc<Shared>, store: &Store, request: &mut In
 }
 
 async fn serve(call: &BulkRequest<'_>, request: &mut Inbound) -> BulkResult {
-    let (uri, method) = (request.head.uri.clone(), request.head.method.clone());
+    let uri = request.head.uri.clone();
+    let method = request.head.method.clone();
     let query = uri.query().unwrap_or_default();
     let resource = Resource::of(uri.path()).ok_or(mosec_types::ErrorCode::UnknownRoute)?;
     match (resource, method.as_str()) {

@@ -56,10 +56,8 @@ pub(super) async fn receive(call: &BulkRequest<'_>, request: &mut Inbound) -> Bu
     if declared > Some(MAX_FILE_BYTES + MAX_OTHER_BYTES as u64) {
         return Err(TOO_LARGE);
     }
-    let (mut memory, reserved) = (
-        MemoryPermit::default(),
-        declared.unwrap_or(u64::MAX).min(RESERVED_BYTES),
-    );
+    let mut memory = MemoryPermit::default();
+    let reserved = declared.unwrap_or(u64::MAX).min(RESERVED_BYTES);
     shared.body_memory.grow(&mut memory, reserved as usize).await?;
     let upload = call.store.upload(&call.owner, declared.unwrap_or(0)).await?;
     let limits = SizeLimit::new()
@@ -81,7 +79,8 @@ async fn read_form(
     mut upload: Upload,
     other_bytes: &AtomicUsize,
 ) -> Result<File, BulkError> {
-    let (mut name, mut seconds) = (None, None);
+    let mut name = None;
+    let mut seconds = None;
     while let Some(mut field) = form.next_field().await? {
         match field.name().unwrap_or_default() {
             "file" if name.is_some() => return Err(invalid("the form has several files")),

@@ -25,7 +25,8 @@ pub(super) fn of(router: &Router, route: &Route, others: OtherRunners) -> Option
 }
 
 fn of_revision(router: &Router, route: &Route, others: OtherRunners) -> Option<RouteCapacity> {
-    let (pipeline, gate) = (&route.pipeline, router.gates.get(&route.pipeline.name));
+    let pipeline = &route.pipeline;
+    let gate = router.gates.get(&route.pipeline.name);
     if route.unmet_feature.is_some()
         || !router.can_serve(route)
         || gate.is_some_and(|gate| !gate.activity().is_active())

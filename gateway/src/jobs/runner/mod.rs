@@ -53,7 +53,8 @@ pub(super) async fn run(
     topology: watch::Receiver<Arc<Topology>>,
     stop: CancellationToken,
 ) {
-    let (tasks, abort) = (TaskTracker::new(), CancellationToken::new());
+    let tasks = TaskTracker::new();
+    let abort = CancellationToken::new();
     let common = Common {
         shared: shared.clone(),
         store: job_store.open().clone(),
@@ -189,7 +190,8 @@ impl Runner<'_> {
         self.queues.entry(queue.clone()).or_insert_with(|| {
             let shared = &self.common.shared;
             let metrics = Arc::new(shared.metrics.jobs.of(queue.pipeline.as_str(), &queue.path));
-            let (wake, stop) = (Arc::new(Notify::new()), self.stop.child_token());
+            let wake = Arc::new(Notify::new());
+            let stop = self.stop.child_token();
             let figures = Arc::<Figures>::default();
             if shared.config.http.jobs.runs_jobs() {
                 let runner = QueueRunner::new(
@@ -255,7 +257,8 @@ impl Runner<'_> {
 
     /// Fails the queued jobs of deleted routes. It waits first, because another gateway may know a newer topology.
     async fn fail_orphans(&mut self, backlogs: &Backlogs) -> Result<(), Error> {
-        let (shared, topology) = (&self.common.shared, self.topology.borrow().clone());
+        let shared = &self.common.shared;
+        let topology = self.topology.borrow().clone();
         let is_current = shared.config.is_script || shared.router.gates.leader_silence() < MAX_LEADER_SILENCE;
         for (queue, state) in &mut self.queues {
             let is_waiting = backlogs.get(queue).is_some_and(|backlog| backlog.queued > 0);

@@ -202,7 +202,8 @@ impl QueueRunner {
         }
         let has_memory = self.bytes as u64 <= self.common.shared.config.max_body_bytes / 4;
         if plan.claim > 0 && has_memory && self.claims.is_empty() && std::mem::take(&mut self.may_have_work) {
-            let (store, name) = (self.common.store.clone(), self.queue.name());
+            let store = self.common.store.clone();
+            let name = self.queue.name();
             // The store counts the suspects of all gateways as running, but they must not keep out the jobs whose success they wait for.
             let suspects = self.blame.waiting();
             let max_claimed = match plan.max_claimed {
@@ -229,7 +230,8 @@ impl QueueRunner {
                 .claim_policy
                 .limit_for_repeats(capacity, self.running.total(), now),
             clients: route.as_ref().map_or_else(ClientResults::default, |it| {
-                let (own, others) = (it.metrics.clients(), *it.metrics.traffic.other_clients.lock());
+                let own = it.metrics.clients();
+                let others = *it.metrics.traffic.other_clients.lock();
                 let failures = own.errors + others.errors;
                 ClientResults {
                     successes: (own.requests + others.requests).saturating_sub(failures),
@@ -319,7 +321,8 @@ impl QueueRunner {
         {
             self.paused_until = Instant::now() + RETRY_PAUSE;
         }
-        let (record, claim) = (self.judge(&job, &end), job.claim);
+        let record = self.judge(&job, &end);
+        let claim = job.claim;
         if let Some(record) = record {
             self.metrics.retried.inc();
             self.may_have_work = true;
@@ -411,7 +414,8 @@ impl QueueRunner {
             _ => 0,
         };
         self.bytes = self.bytes + bytes - claim.request.body.len();
-        let (common, hold) = (self.common.clone(), claim.hold);
+        let common = self.common.clone();
+        let hold = claim.hold;
         self.writes.spawn(async move {
             attempt::store_end(&common.shared, &common.store, &hold, &end).await;
             bytes

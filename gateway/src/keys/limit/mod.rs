@@ -304,7 +304,8 @@ impl LocalKeyUse {
     }
 
     fn refill(&mut self, share: &Share, until: Duration) {
-        let (before, elapsed) = (self.updated, until.saturating_sub(self.updated));
+        let before = self.updated;
+        let elapsed = until.saturating_sub(self.updated);
         self.updated += elapsed;
         let regained = match self.grant {
             // Dividing `elapsed` would lose a remainder each time.

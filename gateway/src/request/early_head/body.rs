@@ -90,7 +90,8 @@ async fn to_events(
     is_sse_worker: bool,
 ) -> Result<ResponseBody, BodyError> {
     let (head, body) = response.into_parts();
-    let (status, mime) = (head.status.as_u16(), head.headers.get(CONTENT_TYPE));
+    let status = head.status.as_u16();
+    let mime = head.headers.get(CONTENT_TYPE);
     if head.status.is_success() && mime.is_some_and(|mime| is_event_stream(mime.as_bytes())) {
         return Ok(body);
     }

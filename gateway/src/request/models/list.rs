@@ -25,7 +25,8 @@ pub(super) fn respond(
     head: &Parts,
     has_app: impl Fn(Option<&KnownKey>) -> bool,
 ) -> Option<Result<HttpResponse, ModelRefusal>> {
-    let (path, table) = (head.uri.path(), shared.router.routes.load());
+    let path = head.uri.path();
+    let table = shared.router.routes.load();
     let models = &table.models.by_name;
     // A base URL such as `/team/v1` has a list of its own.
     let (prefix, path) = path.split_at(path.find(MODELS_PATH)?);
@@ -45,10 +46,8 @@ pub(super) fn respond(
     // Some clients encode the `/` in a name, and others do not.
     let wanted =
         percent_decode_str(path.get(MODELS_PATH.len() + 1..).unwrap_or_default()).decode_utf8_lossy();
-    let (is_read, is_known) = (
-        methods.contains(&head.method),
-        models.get(&*wanted).is_some_and(is_visible),
-    );
+    let is_read = methods.contains(&head.method);
+    let is_known = models.get(&*wanted).is_some_and(is_visible);
     let is_for_list = wanted.is_empty() || (is_read && is_known);
     if !is_for_list && has_app(key.as_deref().ok()) {
         return None;

@@ -202,7 +202,8 @@ pub(crate) fn model_in_query(uri: &hyper::Uri) -> Option<String> {
 }
 
 async fn find_name(head: &Parts, body: Bytes) -> Result<String, ModelRefusal> {
-    let (uri, mime) = (head.uri.clone(), head.headers.get(CONTENT_TYPE).cloned());
+    let uri = head.uri.clone();
+    let mime = head.headers.get(CONTENT_TYPE).cloned();
     let find = move |body: &[u8]| {
         let mime = mime.as_ref().and_then(|value| value.to_str().ok());
         name::find(mime.unwrap_or_default(), body, uri.query().unwrap_or_default())

@@ -129,7 +129,8 @@ impl Outline {
             }
             (None, _) => {
                 self.keep(&[byte]);
-                (self.brackets, self.emptied_depth) = (if byte == b'[' { *b"[]" } else { *b"{}" }, 1);
+                self.brackets = if byte == b'[' { *b"[]" } else { *b"{}" };
+                self.emptied_depth = 1;
             }
         }
         self.keep(&[byte]);
@@ -147,6 +148,9 @@ impl Outline {
 
     fn reset(&mut self) {
         self.kept.clear();
-        (self.depth, self.emptied_depth, self.text_start, self.is_escaped) = (0, 0, None, false);
+        self.depth = 0;
+        self.emptied_depth = 0;
+        self.text_start = None;
+        self.is_escaped = false;
     }
 }

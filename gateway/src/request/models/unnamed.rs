@@ -29,7 +29,8 @@ pub(super) fn find_model(
     head: &Parts,
     key: Option<&KnownKey>,
 ) -> Result<String, ModelRefusal> {
-    let (path, mut routes) = (head.uri.path(), candidates.routes());
+    let path = head.uri.path();
+    let mut routes = candidates.routes();
     let name_of = |route: &Route| route.model.as_deref().map(str::to_owned);
     if let Some((_, owner)) = response_id::split_path(path) {
         let own = routes

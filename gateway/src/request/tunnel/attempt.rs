@@ -53,7 +53,8 @@ pub(super) async fn until_response(
         scheme: shared.config.http.scheme(),
     };
     let expects_continue = head.headers.contains_key(EXPECT);
-    let (queued, payload) = (Instant::now(), received.body.in_memory().unwrap_or_default());
+    let queued = Instant::now();
+    let payload = received.body.in_memory().unwrap_or_default();
     let deadline = route.own_timeout().map(|_| received.deadline(route));
     let mut tunnels = Tunnels::new(received);
     let code = loop {

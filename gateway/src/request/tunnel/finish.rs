@@ -37,7 +37,9 @@ pub(super) async fn finish(
     prepared: &Prepared,
     mut responded: Responded,
 ) -> Reply {
-    let (route, head, status) = (&guard.route, &request.head, responded.response.status());
+    let route = &guard.route;
+    let head = &request.head;
+    let status = responded.response.status();
     let job = request.sender.job.as_ref();
     let shared_error = job.and_then(|_| worker_error::take_shared(&mut responded.response));
     // A worker sends MOSEC's text. Other clients need their own format, and a job needs the cause.
@@ -133,13 +135,15 @@ fn pass_on(
     prepared: &Prepared,
     responded: Responded,
 ) -> HttpResponse {
-    let (mut response, connection) = (responded.response, responded.connection);
+    let mut response = responded.response;
+    let connection = responded.connection;
     let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
     remove_connection_headers(response.headers_mut(), is_upgraded);
     // With the engine's HTTP/1.0, the response would have no chunks, and a broken stream would look complete.
     *response.version_mut() = Version::HTTP_11;
     let &Prepared { id, started, .. } = prepared;
-    let (permits, activity) = (std::mem::take(&mut request.permits), prepared.activity.clone());
+    let permits = std::mem::take(&mut request.permits);
+    let activity = prepared.activity.clone();
     let is_worker = guard.route.kind == RouteKind::WebSockets;
     let mut exchange = Exchange::new(shared.clone(), id, started, guard, permits, &response);
     if is_upgraded

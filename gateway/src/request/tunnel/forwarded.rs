@@ -58,10 +58,8 @@ pub(super) fn replace(headers: &mut HeaderMap, source: &ClientConnection, versio
         let own = forwarded_element(source.peer, host, Some(source.scheme));
         append(headers, FORWARDED, &own);
     } else {
-        let (host, scheme) = (
-            first_value(headers, &X_FORWARDED_HOST),
-            first_value(headers, &X_FORWARDED_PROTO),
-        );
+        let host = first_value(headers, &X_FORWARDED_HOST);
+        let scheme = first_value(headers, &X_FORWARDED_PROTO);
         let mut elements = vec![forwarded_element(addresses[0], host, scheme)];
         elements.extend(
             addresses[1..]

@@ -80,7 +80,8 @@ pub(super) async fn handle(
         Ok(responded) => finish::finish(shared, guard, request, &prepared, responded).await,
         // An earlier stage has responded.
         Err(error) if error.code == ErrorCode::Response => {
-            let (route, latency) = (&guard.route, started.elapsed());
+            let route = &guard.route;
+            let latency = started.elapsed();
             let format = || ErrorFormat::of(route, &request.head.headers);
             let response =
                 worker_response::create(route, id, &error.text.unwrap_or_default(), latency, format);

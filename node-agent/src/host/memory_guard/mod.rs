@@ -53,7 +53,8 @@ impl MemoryGuard {
             workers: Mutex::default(),
             status,
         });
-        let (weak, mut trend) = (Arc::downgrade(&guard), Trend::default());
+        let weak = Arc::downgrade(&guard);
+        let mut trend = Trend::default();
         let started = thread::Builder::new().name("memory-guard".into()).spawn(move || {
             while let Some(pause) = weak.upgrade().map(|guard| guard.check(&mut trend)) {
                 thread::sleep(pause);
@@ -111,7 +112,8 @@ impl MemoryGuard {
             return;
         };
         victim.kill_reason.get_or_init(|| {
-            let (used, limit) = (size.bytes >> 20, memory.limit >> 20);
+            let used = size.bytes >> 20;
+let limit = memory.limit >> 20;
             format!("killed by its agent, out of memory: the worker used {used} MiB, and its container was almost full (limit: {limit} MiB)")
         });
         victim.family.kill_except_trackers();

@@ -156,7 +156,8 @@ impl LogStore {
     /// Removes the logs of replicas that ended longer ago than the limit.
     pub(crate) fn remove_expired(&mut self, now: Instant) {
         let limit = self.limits.keep_ended;
-        let (bytes, first_number) = (&mut self.bytes, &mut self.first_number);
+        let bytes = &mut self.bytes;
+        let first_number = &mut self.first_number;
         self.logs.retain(|_, log| {
             let is_expired = log
                 .ended

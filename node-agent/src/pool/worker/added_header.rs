@@ -19,7 +19,8 @@ pub(super) fn add_header<F: Future<Output = Option<String>> + Send + 'static>(
 ) -> Tunnel {
     let (reader, writer) = tokio::io::split(tunnel);
     let response = stream::once(async move {
-        let (mut reader, mut line) = (BufReader::new(reader), Vec::new());
+        let mut reader = BufReader::new(reader);
+        let mut line = Vec::new();
         (&mut reader)
             .take(MAX_STATUS_LINE_BYTES)
             .read_until(b'\n', &mut line)

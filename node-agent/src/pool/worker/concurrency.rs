@@ -17,7 +17,8 @@ impl Worker {
         if pool.has_calls() || pool.has_websockets() {
             return;
         }
-        let (now, response) = (Instant::now(), &ends.response);
+        let now = Instant::now();
+        let response = &ends.response;
         let mut state = self.state.lock();
         match response.status() {
             Some(200..300) if response.is_complete() => state.concurrency.record_answer(started, now),

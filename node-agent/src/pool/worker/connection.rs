@@ -187,7 +187,8 @@ impl Worker {
             let mut state = self.state.lock();
             let index = state.batches.iter().position(|batch| batch.number == number)?;
             let batch = &mut state.batches[index];
-            let (queued, place) = (batch.requests[item].take()?, batch.place.clone());
+            let queued = batch.requests[item].take()?;
+            let place = batch.place.clone();
             batch.record_connection(queued.queued_at);
             let is_finished = batch.requests.iter().all(Option::is_none);
             let finished = is_finished.then(|| state.batches.remove(index));

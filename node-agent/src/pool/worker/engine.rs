@@ -103,7 +103,8 @@ impl Engine {
             }
         };
         if let Some(Input { flags, payload }) = input {
-            let (flags, length) = (flags.to_le_bytes(), (payload.len() as u64).to_le_bytes());
+            let flags = flags.to_le_bytes();
+            let length = (payload.len() as u64).to_le_bytes();
             let mut head = Buf::chain(&flags[..], &length[..]);
             if payload.len() > large::THRESHOLD_BYTES {
                 stream.write_all_buf(&mut head).await?;
@@ -184,7 +185,8 @@ impl AsyncRead for EngineConnection {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (free, filled) = (buffer.remaining(), buffer.filled().len());
+        let free = buffer.remaining();
+        let filled = buffer.filled().len();
         let result = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
         if is_portable()
             && let Some(ticket) = self.ticket.take()

@@ -249,7 +249,8 @@ impl Worker {
         if self.batches_aside() > 0 {
             response_bytes = response_bytes.min(MAX_RESPONSE_BYTES_BESIDE_OTHERS);
         }
-        let (now, now_micros) = (Instant::now(), now_micros());
+        let now = Instant::now();
+        let now_micros = now_micros();
         let items: Vec<_> = requests
             .iter()
             .map(
@@ -289,10 +290,8 @@ impl Worker {
     ) -> Result<(), Vec<QueuedRequest>> {
         let stage = place.pool.stage.stage;
         let connections = self.engine.get().map(|engine| (engine, place.pool.clone()));
-        let (count, collected) = (
-            requests.len(),
-            requests.first().and_then(|oldest| oldest.collected),
-        );
+        let count = requests.len();
+        let collected = requests.first().and_then(|oldest| oldest.collected);
         {
             let mut state = self.state.lock();
             // The process may have ended while payloads were copied. Its other requests have already been retried.
@@ -303,7 +302,8 @@ impl Worker {
             // of the ring.
             let number = state.next_number;
             // The worker may take the core of this thread as soon as it has the batch, so the clocks are read first.
-            let (start_micros, sent) = (state.running.is_none().then(now_micros), Instant::now());
+            let start_micros = state.running.is_none().then(now_micros);
+            let sent = Instant::now();
             if let Some(prepared) = prepared
                 && let Err(error) = self.channel.submit(number, prepared)
             {

@@ -43,7 +43,8 @@ impl Pool {
             let state = self.state.lock();
             (state.queue.len() + state.suspects.len(), state.ready.clone())
         };
-        let (mut unfinished, mut jobs) = (Duration::ZERO, 0);
+        let mut unfinished = Duration::ZERO;
+        let mut jobs = 0;
         for worker in workers {
             let (waiting, busy) = worker.unfinished_work(now);
             queued += waiting;
@@ -93,7 +94,8 @@ impl WorkerBatch {
         round_trip: Duration,
         turns: Turns,
     ) {
-        let (pool, now) = (&self.place.pool, self.sent + round_trip);
+        let pool = &self.place.pool;
+        let now = self.sent + round_trip;
         for (QueuedRequest { request, .. }, item) in results {
             // A list also gets `DeadlineExceeded` if it ends between two of its groups.
             let is_skipped = item.code == ErrorCode::Cancelled.to_wire()

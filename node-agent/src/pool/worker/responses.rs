@@ -43,7 +43,8 @@ impl Worker {
             tracing::warn!(replica = %self.replica, batch = response.batch, "response for an unknown batch");
             return;
         };
-        let (place, round_trip) = (batch.place.clone(), batch.sent.elapsed());
+        let place = batch.place.clone();
+        let round_trip = batch.sent.elapsed();
         let turns = batch.turns.after(turn_time, turn_items);
         let mut items = response.items.into_iter().peekable();
         while let Some(item) = items.next() {
@@ -86,7 +87,8 @@ impl Worker {
             .running
             .map_or(round_trip, |running| running.runs_for(now_micros()));
         state.response_count += results.len() as u64;
-        let (mut finished, mut has_new_window) = (None, false);
+        let mut finished = None;
+        let mut has_new_window = false;
         let is_list = place.is_aside();
         if response.done {
             place.take_back();
@@ -96,7 +98,8 @@ impl Worker {
                 .as_ref()
                 .filter(|batch| state.warm_up.is_none() && batch.kept() > 0)
             {
-                let (requests, now) = (results.iter().map(|(it, _)| &it.request), batch.sent + round_trip);
+                let requests = results.iter().map(|(it, _)| &it.request);
+                let now = batch.sent + round_trip;
                 // Lists and streams say nothing about the time until the first response to another request.
                 let is_unknown = is_list || requests.clone().any(|it| it.stream.has_started());
                 let time = if is_unknown { Duration::ZERO } else { turns.time };

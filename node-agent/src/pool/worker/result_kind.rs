@@ -41,7 +41,10 @@ impl BatchPlace {
         status: Result<u16, FailureKind>,
         started: Instant,
     ) {
-        let (pool, id, affinity, now) = (&self.pool, request.id, request.affinity, Instant::now());
+        let pool = &self.pool;
+        let id = request.id;
+        let affinity = request.affinity;
+        let now = Instant::now();
         let time = now - started;
         let result_kind = match mark_repeat(request, pool.judge(id, status, time)) {
             // Bad inputs of one session cannot move to another replica, and a restart would end all other sessions.

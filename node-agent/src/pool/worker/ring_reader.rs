@@ -54,7 +54,8 @@ pub(crate) fn handle_responses(worker: &Worker, pool: &Pool) -> Result<bool, Cha
             responses.next_if(|next| !response.done && next.turn.is_none() && next.batch == response.batch)
         {
             response.items.extend(next.items);
-            (response.done, response.worker_nanos) = (next.done, next.worker_nanos);
+            response.done = next.done;
+            response.worker_nanos = next.worker_nanos;
         }
         worker.on_response(pool, response);
     }

@@ -58,7 +58,9 @@ impl WorkerBatches {
     /// Gives the turn to the oldest batch, unless the worker has started it and therefore reports its turns.
     pub(super) fn begin_unreported_turn(&mut self) {
         if let Some(oldest) = self.batches.front_mut().filter(|batch| !batch.turns.has_started) {
-            (oldest.turns.has_started, oldest.turns.items, self.turn_items) = (true, 1, 1);
+            oldest.turns.has_started = true;
+            oldest.turns.items = 1;
+            self.turn_items = 1;
         }
     }
 
@@ -66,7 +68,8 @@ impl WorkerBatches {
         self.turn_items = self.turn_items.saturating_add(items);
         if let Some(batch) = self.batches.iter_mut().find(|batch| batch.number == number) {
             batch.turns.is_only_decoded = !batch.turns.has_started;
-            (batch.turns.has_started, batch.turns.items) = (true, items);
+            batch.turns.has_started = true;
+            batch.turns.items = items;
         }
     }
 }

@@ -84,7 +84,8 @@ impl Worker {
     /// Takes back the requests of batches that have not started, oldest first. The process skips them, and their places
     /// stay in use until then.
     pub(crate) fn take_waiting(&self) -> Vec<(Vec<QueuedRequest>, Arc<BatchPlace>)> {
-        let (mut taken, mut cancelled) = (Vec::new(), Vec::new());
+        let mut taken = Vec::new();
+        let mut cancelled = Vec::new();
         for batch in &mut self.state.lock().batches {
             if batch.turns.has_started {
                 continue;

@@ -37,7 +37,9 @@ impl Run<'_> {
         self.withdraw();
         let mut exit = self.explain(exit);
         let suspicion = self.suspect_fork(&exit);
-        let (pool, worker, grace) = (&self.replica.pool, &self.worker, self.grace());
+        let pool = &self.replica.pool;
+        let worker = &self.worker;
+        let grace = self.grace();
         drop(self.tasks);
         self.reader.abort();
         let _ = self.reader.await;

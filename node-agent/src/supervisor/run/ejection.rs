@@ -17,7 +17,8 @@ impl Run<'_> {
 
     /// Publishes the state of the replica with its last error. Returns the error, if the replica is ejected.
     pub(super) fn report_ejection(&self, ejection: Option<Ejection>) -> Option<String> {
-        let (replica, mut was_failing) = (self.replica, false);
+        let replica = self.replica;
+        let mut was_failing = false;
         let mut error = ejection.and_then(|ejection| self.describe(ejection.fault));
         replica.update(|status| {
             was_failing = status.failing.is_some();
@@ -26,7 +27,9 @@ impl Run<'_> {
             error.clone_from(&status.last_error);
         });
         let error = ejection.map(|_| error.unwrap_or_default());
-        let (pipeline, stage, name) = (&replica.pool.spec.name, replica.pool.stage, &replica.stage.name);
+        let pipeline = &replica.pool.spec.name;
+        let stage = replica.pool.stage;
+        let name = &replica.stage.name;
         match &error {
             Some(error) if !was_failing => {
                 let text = "is failing while others succeed, and gets only occasional requests";
@@ -54,7 +57,9 @@ impl Run<'_> {
             }
         });
         if fault.is_some() && !was_flaky {
-            let (pipeline, stage, name) = (&replica.pool.spec.name, replica.pool.stage, &replica.stage.name);
+            let pipeline = &replica.pool.spec.name;
+            let stage = replica.pool.stage;
+            let name = &replica.stage.name;
             let text = "replica fails far more requests than the others";
             tracing::warn!(%pipeline, %stage, name, replica = %replica.id, error, "{text}");
         }

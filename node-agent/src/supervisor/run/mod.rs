@@ -96,7 +96,8 @@ struct Run<'a> {
 
 impl<'a> Run<'a> {
     fn new(replica: &'a Replica, started: StartedProcess, shutdown: &'a ShutdownTokens) -> Self {
-        let (worker, pool) = (started.worker.clone(), replica.pool.clone());
+        let worker = started.worker.clone();
+        let pool = replica.pool.clone();
         let guard = WorkerGuard::new(pool.clone(), worker.clone());
         let reader = tokio::spawn(read_ring(worker.clone(), pool.clone()));
         let health = tokio::spawn(pool.clone().watch_health(replica.agent.board.clone()));
@@ -138,7 +139,8 @@ impl<'a> Run<'a> {
                 Ok(())
             }
             Ok(WorkerEvent::Broken { reason, started }) => {
-                (self.is_broken, self.started_ids) = (true, started);
+                self.is_broken = true;
+                self.started_ids = started;
                 let start_time = self.ready_at.map(|at| at - self.started_at);
                 self.replacement = start_time.and_then(|time| replica.permit_replacement(time));
                 self.kill().await;

@@ -27,7 +27,9 @@ const MIN_SERVING_FACTOR: u32 = 10;
 impl Run<'_> {
     /// Watches a worker that is ready, until its process has ended.
     pub(super) async fn serve(&mut self, limits: RecycleLimits) -> Exit {
-        let (replica, worker, ready_at) = (self.replica, self.worker.clone(), Instant::now());
+        let replica = self.replica;
+        let worker = self.worker.clone();
+        let ready_at = Instant::now();
         let hung = replica.wait_until_hung(&worker);
         let refused = async {
             worker.refused.cancelled().await;

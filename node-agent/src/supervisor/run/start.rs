@@ -33,12 +33,14 @@ impl Run<'_> {
         start_permit: StartPermit,
         mut replacement: Option<ReplacementPermit>,
     ) -> Result<(), Exit> {
-        let (replica, started_at) = (self.replica, self.started_at);
+        let replica = self.replica;
+        let started_at = self.started_at;
         let mut start_permit = Some(start_permit);
         let max_start = replacement
             .as_ref()
             .map_or(Duration::ZERO, |permit| permit.max_start);
-        let (mut phase, mut report_due) = (StartPhase::Loading, tokio::time::interval(progress::INTERVAL));
+        let mut phase = StartPhase::Loading;
+        let mut report_due = tokio::time::interval(progress::INTERVAL);
         let start_timeout = replica.stage.start_timeout.unwrap_or(Duration::MAX);
         let mut is_late = std::pin::pin!(tokio::time::sleep(start_timeout));
         let is_watched = self.process.is_fork() && replica.stage.start_timeout.is_none();
@@ -111,7 +113,8 @@ impl Run<'_> {
     }
 
     fn add_to_pool(&mut self) {
-        let (replica, start_time) = (self.replica, self.started_at.elapsed());
+        let replica = self.replica;
+        let start_time = self.started_at.elapsed();
         self.ready_at = Some(Instant::now());
         replica.pool.record_start(start_time);
         replica.add_message(&format!("ready after {:.1}s", start_time.as_secs_f64()));

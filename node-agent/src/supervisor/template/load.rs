@@ -51,7 +51,8 @@ pub(super) async fn load(
     let mut permit = Some(replica.shared.start_limiter.acquire(&replica.pool).await);
     let spec = worker_spec(&inputs.code.source, replica, None).map_err(|error| failed(error.into()))?;
     let mut template = TemplateProcess::start(replica, inputs).map_err(failed)?;
-    let (pid, started_at) = (template.process.pid(), Instant::now());
+    let pid = template.process.pid();
+    let started_at = Instant::now();
     replica.add_message(&format!(
         "started a template as process {}",
         pid.unwrap_or_default()

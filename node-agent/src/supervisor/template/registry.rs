@@ -119,7 +119,9 @@ impl Templates {
     /// Makes further workers of the replica's stage start without a template.
     fn refuse(&self, replica: &Replica, reason: &str, until: Option<Instant>) {
         let reason: String = reason.replace('\n', " ").chars().take(MAX_REASON_CHARS).collect();
-        let (pipeline, stage, name) = (&replica.pool.spec.name, replica.pool.stage, &replica.stage.name);
+        let pipeline = &replica.pool.spec.name;
+        let stage = replica.pool.stage;
+        let name = &replica.stage.name;
         if self.set_state(stage, TemplateState::Refused(reason.clone(), until)) {
             tracing::warn!(%pipeline, %stage, name, reason, "the stage starts without `preload`");
             replica.add_message(&format!("the stage starts without `preload`: {reason}"));

@@ -25,7 +25,9 @@ impl Suspicion {
         templates: &Arc<Templates>,
         worker: &Arc<Worker>,
     ) -> AbortOnDropHandle<()> {
-        let (replica, templates, worker) = (replica.clone(), templates.clone(), worker.clone());
+        let replica = replica.clone();
+        let templates = templates.clone();
+        let worker = worker.clone();
         AbortOnDropHandle::new(tokio::spawn(async move {
             let failure = match self {
                 Self::FailedStart(error) => {

@@ -85,7 +85,8 @@ impl Places {
     /// Records a batch, and returns for how many of its requests there is room. `free`: the room of the node before it.
     pub fn record_batch(&mut self, id: UpstreamId, number: u64, requests: usize, free: usize) -> usize {
         self.batches += 1;
-        let (batch_size, reserved) = (self.batch_size, self.reserved());
+        let batch_size = self.batch_size;
+        let reserved = self.reserved();
         let upstream = self.record_message(id);
         let room = free.saturating_sub(reserved - upstream.reserved);
         upstream.last_batch = upstream.last_batch.max(number);
@@ -108,13 +109,15 @@ impl Places {
     }
 
     pub fn record_demand(&mut self, id: UpstreamId, demand: Demand, now: Instant) {
-        let (batch_size, last_turn) = (self.batch_size, self.last_turn);
+        let batch_size = self.batch_size;
+        let last_turn = self.last_turn;
         let upstream = self.record_message(id);
         // Threads of the upstream may send their demands in another order.
         if demand.number > upstream.demand.number {
             // It cannot save the turns that it did not need.
             upstream.turn = upstream.turn.max(last_turn);
-            (upstream.demand, upstream.demanded_at) = (demand, Some(now));
+            upstream.demand = demand;
+            upstream.demanded_at = Some(now);
             upstream.release_surplus(batch_size);
         }
         // An upstream that waits beside its reservation has not counted it.
@@ -140,7 +143,8 @@ impl Places {
     pub fn expire(&mut self, now: Instant) {
         for upstream in &mut self.upstreams {
             if upstream.reserved_until.take_if(|until| *until <= now).is_some() {
-                (upstream.reserved, upstream.demand.requests) = (0, 0);
+                upstream.reserved = 0;
+                upstream.demand.requests = 0;
                 upstream.needs_answer = true;
             }
         }
@@ -174,7 +178,8 @@ impl Places {
         mut report: impl FnMut(UpstreamId, Room),
     ) {
         let unreserved = self.reserve(free, is_turn_of_jobs, now);
-        let (batch_size, batches) = (self.batch_size, self.batches);
+        let batch_size = self.batch_size;
+        let batches = self.batches;
         let mut position = 0;
         self.upstreams.retain_mut(|upstream| {
             position += 1;

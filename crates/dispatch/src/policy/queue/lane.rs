@@ -112,7 +112,8 @@ impl<T: Queued> Lane<T> {
     #[inline]
     pub(super) fn insert(&mut self, item: T, ticket: QueueTicket) {
         self.len += 1;
-        let (id, call) = (item.request().id, item.request().class.call);
+        let id = item.request().id;
+        let call = item.request().class.call;
         if call.is_some()
             && let Some(entry) = self
                 .entries
@@ -193,7 +194,8 @@ impl<T: Queued> Lane<T> {
                 Some(item)
             });
             if let Some(first) = kept.next() {
-                (entry.first, entry.rest) = (first, kept.collect());
+                entry.first = first;
+                entry.rest = kept.collect();
                 self.entries.push_back(entry);
             }
         }

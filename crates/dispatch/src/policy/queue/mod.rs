@@ -231,7 +231,9 @@ impl<T: Queued> Queue<T> {
     #[inline]
     pub fn push_to(&mut self, home: Option<u64>, item: T, now: Instant) {
         if self.is_empty() {
-            (self.has_turns, self.busy_since, self.batches) = (false, Some(now), 0);
+            self.has_turns = false;
+            self.busy_since = Some(now);
+            self.batches = 0;
             // All lanes start equal, or a new flood would go before the keys that were there first.
             self.min_round += SAVED_TURNS;
         }
@@ -298,11 +300,15 @@ impl<T: Queued> Queue<T> {
         let prefers_jobs = first.lane.is_some_and(|lane| self.lanes[lane].source.is_job);
         let is_single = limits.max_requests == 1 || self.get(first).runs_alone();
         let mut batch = Vec::with_capacity(limits.max_requests.min(self.len));
-        let (mut next, mut count, mut bytes, mut has_jobs) = (Some(first), 0, 0, false);
+        let mut next = Some(first);
+        let mut count = 0;
+        let mut bytes = 0;
+        let mut has_jobs = false;
         while let Some(place) = next {
             if self.record_departure(place, now) {
                 let request = self.get(place).request();
-                (count, bytes) = (count + 1, bytes + request.size());
+                count = count + 1;
+                bytes = bytes + request.size();
                 has_jobs |= request.class.is_job;
             }
             batch.extend(self.remove(place));
@@ -343,7 +349,8 @@ impl<T: Queued> Queue<T> {
     /// Removes the requests for which `condition` is true. Those of each lane keep their order.
     pub fn extract(&mut self, condition: impl Fn(&T) -> bool) -> Vec<T> {
         let (mut extracted, kept): (Vec<_>, _) = self.retries.drain(..).partition(&condition);
-        (self.retries, self.jobs) = (kept.into(), 0);
+        self.retries = kept.into();
+        self.jobs = 0;
         for lane in &mut self.lanes {
             lane.extract(&condition, &mut extracted);
             self.jobs += if lane.source.is_job { lane.len } else { 0 };
@@ -388,7 +395,8 @@ impl<T: Queued> Queue<T> {
         };
         let precedence = |&(number, index): &(usize, usize)| {
             let lane = &self.lanes[number];
-            let (ticket, has_turns) = (lane.entries[index].ticket, self.has_turns || lane.source.is_job);
+            let ticket = lane.entries[index].ticket;
+            let has_turns = self.has_turns || lane.source.is_job;
             (
                 lane.source.is_job != prefers_jobs,
                 has_turns.then_some((lane.round.max(self.min_round), lane.last_turn)),
@@ -475,7 +483,8 @@ impl<T: Queued> Queue<T> {
         // The further lanes stay shared, or each reuse would add another.
         let mut reusable = self.lanes.iter().take(self.max_lanes);
         if let Some(index) = reusable.position(|lane| may_reuse && lane.len == 0) {
-            (self.lanes[index].source, self.lanes[index].last_turn) = (source, 0);
+            self.lanes[index].source = source;
+            self.lanes[index].last_turn = 0;
             return index;
         }
         source.key.take_if(|_| self.is_out_of_lanes());

@@ -154,7 +154,8 @@ impl Overload {
             if self.order == Order::OldestFirst {
                 self.is_slow = tally.last_growth.is_some_and(|at| now > at + self.patience / 10);
             }
-            (tally.last_growth, tally.has_moved) = (Some(now), false);
+            tally.last_growth = Some(now);
+            tally.has_moved = false;
         }
     }
 
@@ -197,7 +198,8 @@ impl Overload {
         } else if self.order == Order::OldestFirst {
             self.unconfirmed = Some(self.patience);
         }
-        (self.order, self.review) = (order, Some(now + self.patience * rounds));
+        self.order = order;
+        self.review = Some(now + self.patience * rounds);
         self.tally = StreakCounts::default();
         self.has_trial_failed = false;
     }

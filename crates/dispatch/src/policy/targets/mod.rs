@@ -85,10 +85,8 @@ struct TargetEntry<T> {
 impl<T> TargetEntry<T> {
     #[inline(always)] // Most callers need only some fields, and the sum is the expensive one.
     fn load(&self) -> Load {
-        let (replicas, in_flight) = (
-            self.window.replicas as usize,
-            self.batch_sizes.len() + self.parts.batches,
-        );
+        let replicas = self.window.replicas as usize;
+        let in_flight = self.batch_sizes.len() + self.parts.batches;
         let can_receive = replicas > 0 && self.paused_until.is_none();
         let limit = if can_receive {
             self.window.limit as usize
@@ -146,7 +144,8 @@ impl<T> TargetEntry<T> {
 
     /// Returns whether this target has fewer batches per replica than `other`.
     fn is_below(&self, other: &Self) -> bool {
-        let (load, other) = (self.load(), other.load());
+        let load = self.load();
+        let other = other.load();
         load.in_flight * other.replicas < other.in_flight * load.replicas
     }
 }
@@ -307,7 +306,8 @@ impl<T: Clone> Targets<T> {
         let first = draws[0] as usize % best.len();
         // The second draw excludes the first target.
         let second = (first + 1 + draws[1] as usize % (best.len() - 1)) % best.len();
-        let (one, two) = (best[first], best[second]);
+        let one = best[first];
+        let two = best[second];
         let is_second_below = self.entries.get(&two)?.is_below(self.entries.get(&one)?);
         Some(if is_second_below { two } else { one })
     }
@@ -424,7 +424,8 @@ impl<T: Clone> Targets<T> {
         };
         let before = entry.load();
         change(entry);
-        let (after, total) = (entry.load(), self.total);
+        let after = entry.load();
+        let total = self.total;
         self.total = Load {
             replicas: total.replicas - before.replicas + after.replicas,
             in_flight: total.in_flight - before.in_flight + after.in_flight,
@@ -432,7 +433,8 @@ impl<T: Clone> Targets<T> {
             credits: total.credits - before.credits + after.credits,
             sent_ahead: total.sent_ahead - before.sent_ahead + after.sent_ahead,
         };
-        let (old, new) = (entry.position, entry.rank());
+        let old = entry.position;
+        let new = entry.rank();
         if old.map(|(rank, _)| rank) == new {
             return;
         }

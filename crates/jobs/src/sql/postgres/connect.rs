@@ -40,8 +40,9 @@ pub(super) async fn connect(servers: Servers, transfers: &TransferProgress) -> R
         tls.map_err(|error| Error::unavailable(format!("cannot read the file of `sslrootcert`: {error}")))?;
     tls.alpn_protocols = vec![b"postgresql".to_vec()];
     let tls = MakeRustlsConnect::new(tls);
-    let (mut hosts, mut attempts, mut problems) =
-        (hosts.iter(), FuturesUnordered::new(), Vec::<String>::new());
+    let mut hosts = hosts.iter();
+    let mut attempts = FuturesUnordered::new();
+    let mut problems = Vec::<String>::new();
     loop {
         if let Some(host) = hosts.next() {
             attempts.push(connect_to(host, tls.clone(), transfers.clone()));
@@ -69,7 +70,8 @@ async fn connect_to(
     transfers: TransferProgress,
 ) -> Result<Session, tokio_postgres::Error> {
     let (client, mut socket) = host.connect(tls).await?;
-    let (progress, events) = (TransferProgress::new(), Arc::<AtomicU64>::default());
+    let progress = TransferProgress::new();
+    let events = Arc::<AtomicU64>::default();
     Ok(Session {
         client,
         progress: progress.clone(),

@@ -188,7 +188,8 @@ pub(in crate::request::tunnel) fn add_owner(
             }
         }
         Some(Sessions::Field(name)) => {
-            let (name, links) = (name.clone(), own_links(route, request));
+            let name = name.clone();
+            let links = own_links(route, request);
             let editor = FieldEditor { name, links, owner };
             if let Some(location) = headers.get_mut(LOCATION).filter(|_| begins_task) {
                 editor.edit_location(location);
@@ -204,7 +205,8 @@ pub(in crate::request::tunnel) fn add_owner(
 
 /// Returns the starts of the URLs that lead back to the route. An app may not know the prefix that `strip` removes.
 fn own_links(route: &Route, request: &Inbound) -> Vec<String> {
-    let (head, path) = (&request.head, &route.path);
+    let head = &request.head;
+    let path = &route.path;
     let host = head.uri.authority().map(|it| it.as_str());
     let host = host
         .or_else(|| head.headers.get("host")?.to_str().ok())
