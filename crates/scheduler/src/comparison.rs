@@ -28,7 +28,9 @@ pub fn normalize(spec: &PipelineSpec, replicas: &[u32]) -> PipelineSpec {
     // They follow from the settings, and a new specification does not have them yet.
     spec.required_features.clear();
     // Without a script, the document follows from the code and the routes. Releases up to 0.2 store none.
-    spec.openapi.take_if(|_| spec.source.main.is_none());
+    if spec.source.main.is_none() {
+        spec.openapi = None;
+    }
     // `--route` writes the document again, with other blanks and another order of its keys.
     if let Some(Ok(document)) = spec
         .openapi

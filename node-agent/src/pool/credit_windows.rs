@@ -268,9 +268,8 @@ impl UpstreamWindows {
         let windows = state.stages.iter();
         let windows = windows.map(|(&key, &stage)| {
             let window = state.window_for(stage, self.upstream);
-            let offer = window
-                .offer
-                .filter(|_| self.gets_offers && state.offers_parts(key, stage));
+            let gets_offer = self.gets_offers && state.offers_parts(key, stage);
+            let offer = if gets_offer { window.offer } else { None };
             (key, Window { offer, ..window })
         });
         let mut windows: BTreeMap<_, _> = windows.collect();

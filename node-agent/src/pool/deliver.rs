@@ -81,7 +81,7 @@ impl Pool {
                 continue;
             };
             let credit: UpstreamCredit = place.clone();
-            let credit = Some(&credit).filter(|_| self.awaited_stages.contains(&stage));
+            let credit = self.awaited_stages.contains(&stage).then_some(&credit);
             dispatcher.submit_processed(requests, credit);
         }
     }

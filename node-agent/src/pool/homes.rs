@@ -95,7 +95,7 @@ impl PoolState {
                 Access::Trial => queue.next(batch_size, |_| true),
                 _ => queue.next_for(worker.home(), batch_size),
             };
-            if let Some(next) = next.filter(|_| accepts) {
+            if accepts && let Some(next) = next {
                 return Some((next, worker.clone()));
             }
         }

@@ -166,7 +166,9 @@ impl Pool {
                 self.windows.send_room(link, self.stage, room);
             },
         );
-        if let Some(due) = line.places.next_expiry().filter(|_| !line.has_timer) {
+        if !line.has_timer
+            && let Some(due) = line.places.next_expiry()
+        {
             line.has_timer = true;
             let pool = self.this.clone();
             // The task needs no owner, because it ends with the time of one reservation.

@@ -225,7 +225,7 @@ impl Pool {
         let (first, queued) = state.queue.next(self.limits.max_requests, can_run)?;
         let pinned = state.pinned_worker(queued).cloned();
         let affinity = queued.request.affinity;
-        let repeat = queued.repeat().filter(|_| pinned.is_none());
+        let repeat = if pinned.is_none() { queued.repeat() } else { None };
         let is_part = queued.part.is_some();
         let runs_alone = queued.runs_alone;
         if (is_part && self.holds_parts(state)) || (!runs_alone && self.awaits_rest(state)) {

@@ -13,8 +13,9 @@ impl Pool {
     pub(super) fn size_beside_jobs(self: &Arc<Self>, state: &mut PoolState) -> Option<usize> {
         let batch_size = self.limits.max_requests;
         let sharing = self.sharing.as_ref().map(|sharing| sharing.lock());
-        let Some(sharing) = sharing.filter(|_| state.queue.follows_jobs()) else {
-            return Some(batch_size);
+        let sharing = match sharing {
+            Some(sharing) if state.queue.follows_jobs() => sharing,
+            _ => return Some(batch_size),
         };
         state.open_workers().find(|worker| worker.has_free_place())?;
         let clients = state.queue.clients();

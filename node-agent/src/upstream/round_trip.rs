@@ -37,9 +37,13 @@ impl RoundTrip {
     }
 
     pub(super) fn end_ping(&mut self, now: Instant) {
-        let Some(sent) = self.last_ping.filter(|_| std::mem::take(&mut self.is_waiting)) else {
+        let Some(sent) = self.last_ping else {
             return;
         };
+        if !self.is_waiting {
+            return;
+        }
+        self.is_waiting = false;
         self.samples.truncate(MAX_SAMPLES - 1);
         self.samples.push_front(now - sent);
         if self.samples.len() >= MIN_SAMPLES {

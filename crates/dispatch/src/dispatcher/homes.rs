@@ -41,9 +41,12 @@ impl DispatcherState {
             .into_iter()
             .chain(targets.available())
         {
-            let Some((first, _)) = queue.next_for(id.0, limits.max_requests).filter(|_| accepts(&id)) else {
+            let Some((first, _)) = queue.next_for(id.0, limits.max_requests) else {
                 continue;
             };
+            if !accepts(&id) {
+                continue;
+            }
             let view = QueueView {
                 requests: queue.len_for(id.0),
                 oldest_arrival: queue.oldest_arrival_for(id.0),

@@ -382,7 +382,8 @@ impl Dispatcher {
             let Some(oldest) = requests.first() else {
                 continue;
             };
-            let preferred = oldest.affinity.filter(|_| home.is_none()).and_then(|key| {
+            let key = if home.is_none() { oldest.affinity } else { None };
+            let preferred = key.and_then(|key| {
                 let pinned = oldest
                     .pin()
                     .and_then(|pin| state.targets.find_open(|target| target.name() == pin.node));

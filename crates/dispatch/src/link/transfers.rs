@@ -67,7 +67,8 @@ impl Link {
             .filter(|&size| size <= large::MAX_BYTES)
             .ok_or(io::ErrorKind::FileTooLarge)?;
         let takes_files = self.inspect(place, |request| request.responder.takes_files())?;
-        let mut spool = Spool::new(dir.as_deref().filter(|_| takes_files), size);
+        let spool_dir = if takes_files { dir.as_deref() } else { None };
+        let mut spool = Spool::new(spool_dir, size);
         let unwritable = |code: ErrorCode| self.fail(place, code, code.text().into());
         while spool.size() < size {
             let piece = large::read_piece(&mut stream, size - spool.size()).await?;

@@ -85,7 +85,9 @@ impl Concurrency {
         {
             return;
         }
-        if let Some(limit) = self.limit.as_mut().filter(|_| !self.answers.is_empty()) {
+        if !self.answers.is_empty()
+            && let Some(limit) = &mut self.limit
+        {
             limit.losses += 1;
             if now > limit.since + patience * PROOF_ROUNDS {
                 limit.requests = (limit.requests - 1.0).max(limit.first_requests);
@@ -98,10 +100,10 @@ impl Concurrency {
         }
         let streak = self.streak.map_or(1, |(count, _)| count + 1);
         self.streak = Some((streak, now));
-        let Some(answers) = self
-            .answers_through_queue(patience, now)
-            .filter(|_| streak >= MIN_STREAK)
-        else {
+        if streak < MIN_STREAK {
+            return;
+        }
+        let Some(answers) = self.answers_through_queue(patience, now) else {
             return;
         };
         // The rest of the patience is for the queues in front of the replica.

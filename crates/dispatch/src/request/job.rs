@@ -38,7 +38,9 @@ impl JobProgress {
 impl Request {
     /// Passes the progress of a job to its sender. Does nothing for other requests.
     pub fn report_progress(&self, progress: JobProgress) {
-        if let Some(sink) = self.responder.0.as_ref().filter(|_| self.class.is_job) {
+        if self.class.is_job
+            && let Some(sink) = &self.responder.0
+        {
             sink.progress(progress);
         }
     }

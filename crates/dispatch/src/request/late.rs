@@ -71,7 +71,10 @@ impl Request {
             Some(response) => code.is_ok() && !response.lock().is_complete(),
             None => !self.is_live(now),
         };
-        for (queue, wait) in watchers.queues.iter().filter(|_| is_late) {
+        if !is_late {
+            return;
+        }
+        for (queue, wait) in &watchers.queues {
             // This fails if the stage was removed.
             let _ = queue.send(Late {
                 wait: *wait,

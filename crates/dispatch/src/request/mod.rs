@@ -166,8 +166,11 @@ impl Request {
         let mut pending = Some(first_byte.clone());
         let tunnel = InspectReader::new(tunnel, move |data: &[u8]| {
             // A callee reports its progress with empty lines before the response, which do not prevent a retry.
-            if let Some(first_byte) = pending.take_if(|_| data.iter().any(|&byte| byte != b'\n')) {
+            if let Some(first_byte) = &pending
+                && data.iter().any(|&byte| byte != b'\n')
+            {
                 first_byte.cancel();
+                pending = None;
             }
         });
         if let Some(sink) = &self.responder.0 {

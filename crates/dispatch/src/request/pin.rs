@@ -37,10 +37,9 @@ impl Owner {
         };
         let replica = ReplicaId(parts.next()?.parse().ok()?);
         let process = match parts.next() {
+            Some(digits) if digits.len() != 16 => return None,
             Some(digits) => {
-                let number = u64::from_str_radix(digits, 16)
-                    .ok()
-                    .filter(|_| digits.len() == 16)?;
+                let number = u64::from_str_radix(digits, 16).ok()?;
                 Some(ProcessToken {
                     node: (number >> 32) as u32,
                     nonce: number as u32,

@@ -111,10 +111,10 @@ impl Recorder {
         };
         let mut attributes = vec![KeyValue::new("mosec.stage", stage.name.clone())];
         if step.kind == SpanKind::Worker && step.stage == self.stages.first && !step.is_repeated {
-            let node = self
-                .node
-                .as_ref()
-                .or(self.stages.own_node.as_ref().filter(|_| has_result));
+            let mut node = self.node.as_ref();
+            if node.is_none() && has_result {
+                node = self.stages.own_node.as_ref();
+            }
             attributes.extend(node.map(|node| KeyValue::new("mosec.node", node.to_string())));
         }
         self.parent.add_child(EndedSpan {

@@ -164,12 +164,12 @@ impl LeaderState {
         self.rollouts.await_room(awaits_room, now);
         let steps = rollout::next_steps(model, &self.leases, &self.traffic, &self.rollouts, now);
         // Rollouts come first, because they end. In a large cluster, scaling may never pause.
-        match decision.filter(|_| steps.is_empty()) {
-            Some(decision) => vec![Command::Autoscale {
+        match decision {
+            Some(decision) if steps.is_empty() => vec![Command::Autoscale {
                 decision,
                 based_on: model.version,
             }],
-            None => steps,
+            _ => steps,
         }
     }
 
@@ -197,7 +197,11 @@ impl LeaderState {
             self.gateways.set_metrics(&name, report.metrics);
         }
         self.traffic.record_report(&run, report.counts, now);
-        let load = report.load.filter(|_| !report.is_shutting_down);
+        let load = if report.is_shutting_down {
+            None
+        } else {
+            report.load
+        };
         let holds_requests = load
             .iter()
             .flat_map(|load| load.pipelines.values())
@@ -302,7 +306,9 @@ impl LeaderState {
     /// Returns the reason why a rollout waits, or `None` if the revision is not rolling out or can continue.
     pub fn wait_reason(&self, model: &Model, rollout: &Rollout, now: Instant) -> Option<WaitReason> {
         let room = self.scaler.awaited_room(rollout.deployment.revision);
-        if let Some(reason) = room.filter(|_| rollout.deployment.phase.is_rollout()) {
+        if rollout.deployment.phase.is_rollout()
+            && let Some(reason) = room
+        {
             return Some(WaitReason::Room(reason.to_owned()));
         }
         rollout::wait_reason(model, &self.leases, &self.traffic, &self.rollouts, rollout, now)

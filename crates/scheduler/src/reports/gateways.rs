@@ -78,7 +78,11 @@ impl Gateways {
     /// Returns the command that updates the gateways in the state, if they differ and its format has them.
     pub fn changes_to_record(&self, model: &Model, now: Instant) -> Option<Command> {
         let change = |name: &String| {
-            let entry = self.entries.get(name).filter(|_| self.contains(name, now));
+            let entry = if self.contains(name, now) {
+                self.entries.get(name)
+            } else {
+                None
+            };
             let build = entry.map(|entry| &entry.build);
             (build != model.gateways.get(name)).then(|| (name.clone(), build.cloned()))
         };

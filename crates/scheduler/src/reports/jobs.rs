@@ -31,8 +31,12 @@ impl<'a> Stores<'a> {
 
     /// Returns the backlog of each route with jobs, or none if no store can be read.
     pub fn backlogs(&self, spec: &PipelineSpec) -> Vec<Backlog> {
-        let routes = spec.job_routes().filter(|_| !self.newest.is_empty());
-        routes.map(|route| self.backlog(&spec.name, route)).collect()
+        if self.newest.is_empty() {
+            return Vec::new();
+        }
+        spec.job_routes()
+            .map(|route| self.backlog(&spec.name, route))
+            .collect()
     }
 
     /// Returns how many unfinished jobs could use a stage at the same time.

@@ -61,7 +61,9 @@ impl Loads {
     /// Records the report of a gateway, or forgets the gateway if it has none.
     pub fn record_gateway(&mut self, run: &str, report: Option<LoadReport>, now: Instant) {
         self.gateways.remove(run);
-        if let Some(report) = report.filter(|_| self.gateways.len() < MAX_GATEWAY_RUNS) {
+        if self.gateways.len() < MAX_GATEWAY_RUNS
+            && let Some(report) = report
+        {
             self.gateways.insert(run.to_owned(), (now, report));
         }
     }
@@ -184,5 +186,8 @@ impl Loads {
 }
 
 fn current_rates((at, report): &(Instant, LoadReport), now: Instant) -> Option<&Recent> {
-    report.recent.as_ref().filter(|_| now < *at + SILENT_AFTER)
+    if now >= *at + SILENT_AFTER {
+        return None;
+    }
+    report.recent.as_ref()
 }

@@ -73,7 +73,9 @@ pub(super) async fn run(
         () = abort.cancelled() => End::Requeued(Retry::Stopped),
         never = copy_progress(&context, store, claim) => match never {},
     };
-    if let Some(started) = context.started().filter(|_| claim.batch.is_none()) {
+    if claim.batch.is_none()
+        && let Some(started) = context.started()
+    {
         claim.hold.set_started(started);
     }
     end

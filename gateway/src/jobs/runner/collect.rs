@@ -41,7 +41,12 @@ pub(super) async fn collect(
     let body = match response.extensions_mut().remove::<Payload>() {
         Some(file) if has_files => file,
         _ => {
-            let spool = Spool::new(shared.config.spool_dir.as_deref().filter(|_| has_files), 0);
+            let spool_dir = if has_files {
+                shared.config.spool_dir.as_deref()
+            } else {
+                None
+            };
+            let spool = Spool::new(spool_dir, 0);
             match read(response.body_mut(), spool, limit).await {
                 Ok(body) => body,
                 Err(code) => return Ok(interrupted(code, format)),

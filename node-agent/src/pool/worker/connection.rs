@@ -116,7 +116,8 @@ impl Worker {
                 | (u32::from(request.has_trusted_key_name()) * ITEM_KEY_NAME),
             payload: request.payload.clone(),
         });
-        let (tunnel, mut closed) = engine.connect(input.filter(|_| !pool.has_engines())).await?;
+        let input = if pool.has_engines() { None } else { input };
+        let (tunnel, mut closed) = engine.connect(input).await?;
         let connected = self.with_request(number, item, |request, _| {
             let caller = pool.has_calls().then(|| {
                 pool.callers

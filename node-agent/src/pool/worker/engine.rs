@@ -59,7 +59,8 @@ impl Address {
     /// Its socket must therefore be in `own_dir`, and is opened only once.
     pub(crate) fn new(text: String, own_dir: Option<&Path>) -> io::Result<Self> {
         let queue = ListenQueue::default();
-        let Some(dir) = own_dir.filter(|_| text.starts_with('/')) else {
+        let socket_dir = if text.starts_with('/') { own_dir } else { None };
+        let Some(dir) = socket_dir else {
             return Ok(Self {
                 text,
                 _socket: None,

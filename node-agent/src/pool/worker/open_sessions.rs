@@ -80,9 +80,13 @@ fn follow_mcp(ids: &mut HashSet<Vec<u8>>, request: &[u8], response: &Response<'_
     let mut headers = [EMPTY_HEADER; MAX_HEADERS];
     let mut head = Request::new(&mut headers);
     let is_complete = head.parse(request).is_ok_and(|it| it.is_complete());
-    let sent = header(head.headers, MCP_HEADER).filter(|_| is_complete);
+    let sent = if is_complete {
+        header(head.headers, MCP_HEADER)
+    } else {
+        None
+    };
     let is_deletion = head.method == Some("DELETE") && matches!(response.code, Some(200..300));
-    if let Some(id) = sent.filter(|_| is_deletion) {
+    if is_deletion && let Some(id) = sent {
         ids.remove(id);
     }
     // Servers repeat the ID, also in streams that end after the deletion.

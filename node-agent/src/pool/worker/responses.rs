@@ -174,10 +174,11 @@ impl Worker {
             state.batch_time.observe(worker_time);
         }
         self.start_running(state, now_micros());
-        let has_new_window = results.first().filter(|_| has_run).is_some_and(|(first, _)| {
+        let mut has_new_window = false;
+        if has_run && let Some((first, _)) = results.first() {
             let bytes = results.iter().map(|(queued, _)| queued.request.payload.len());
-            pool.record_batch_time(worker_time, first.owner.link_time(), bytes.sum())
-        });
+            has_new_window = pool.record_batch_time(worker_time, first.owner.link_time(), bytes.sum());
+        }
         let depth = credit::depth(state.batch_time.mean());
         self.depth.swap(depth, Ordering::Relaxed) != depth || has_new_window
     }

@@ -23,7 +23,7 @@ _MAX_JOB_LINE_BYTES = 512
 _MAX_TRACE_LINES = 8
 
 
-class Request(Protocol):
+class CallingRequest(Protocol):
     """The part of an `Exchange` that calls need."""
 
     state: RequestState
@@ -72,12 +72,12 @@ class Scopes:
 class Scope:
     """The calls of one request. Applies to the task that creates it, and to the tasks that this one starts."""
 
-    def __init__(self, scopes: Scopes, request: Request, is_repetition: bool = False) -> None:
+    def __init__(self, scopes: Scopes, request: CallingRequest, is_repetition: bool = False) -> None:
         state = self.state = request.state
         self.task = asyncio.current_task()
         self._scopes = scopes
         # `None` after the end, because a task that outlives the request must not keep its payload.
-        self._request: Request | None = request
+        self._request: CallingRequest | None = request
         #: Whether `forward` runs again after an interrupted call.
         self.is_repetition = is_repetition
         #: The open calls, and the task of each.

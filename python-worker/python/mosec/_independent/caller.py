@@ -6,7 +6,7 @@ from mosec._calls import waiters
 from mosec._calls.callee import InterruptedCallError
 from mosec._calls.scope import Scope, Scopes, current
 from mosec._independent.codec import Codec
-from mosec._independent.concurrent import ConcurrentLoop, _Call
+from mosec._independent.concurrent import ConcurrentLoop, _OpenRequest
 from mosec._independent.time_limit import TimeLimit
 from mosec.errors import CallError
 from mosec.worker import Worker
@@ -27,14 +27,14 @@ class CallerLoop(ConcurrentLoop):
         if not self._calls[task].is_cleaning_up:
             task.cancel()
 
-    async def _run(self, call: _Call) -> None:
+    async def _run(self, call: _OpenRequest) -> None:
         Scope(self._scopes, call.exchange)
         try:
             await super()._run(call)
         finally:
             _end_scope()
 
-    async def _respond(self, call: _Call) -> None:
+    async def _respond(self, call: _OpenRequest) -> None:
         """Runs `forward` again if the stream of a callee breaks before the client has got anything."""
         try:
             return await super()._respond(call)
@@ -45,7 +45,7 @@ class CallerLoop(ConcurrentLoop):
         Scope(self._scopes, call.exchange, is_repetition=True)
         await super()._respond(call)
 
-    def _fail(self, call: _Call, error: BaseException) -> None:
+    def _fail(self, call: _OpenRequest, error: BaseException) -> None:
         if isinstance(error := _first_error(error), InterruptedCallError):
             call.exchange.interrupt_caller()
         super()._fail(call, error)

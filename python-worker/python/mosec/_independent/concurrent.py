@@ -47,7 +47,7 @@ _is_in_request = contextvars.ContextVar("is_in_request", default=False)
 
 
 @dataclass
-class _Call:
+class _OpenRequest:
     """A request, from its arrival until its `forward` has ended."""
 
     exchange: Exchange
@@ -75,7 +75,7 @@ class ConcurrentLoop:
         # The node agent sends the next request when a connection closes, although its `forward` may still clean up.
         self._slots = asyncio.Semaphore(size)
         self._stuck_slots = 0
-        self._calls: dict[asyncio.Task[Any], _Call] = {}
+        self._calls: dict[asyncio.Task[Any], _OpenRequest] = {}
         self._max_block = min(_MAX_BLOCK_SECONDS, limit.timeout / 2)
         self._checked_at = math.inf
         #: The task that has blocked the event loop since `_checked_at`.
@@ -116,7 +116,7 @@ class ConcurrentLoop:
 
     async def _handle(self, exchange: Exchange) -> None:
         """Runs a request. Cancels it if its connection closes first, because of the client or the time limit."""
-        call = _Call(exchange)
+        call = _OpenRequest(exchange)
         exchange.state.expires_at = time.monotonic() + self._limit.timeout
         task = asyncio.create_task(self._run(call))
         task.add_done_callback(lambda _: exchange.close())
@@ -133,7 +133,7 @@ class ConcurrentLoop:
     async def _cancel(self, task: asyncio.Task[None]) -> None:
         task.cancel()
 
-    async def _wait_for_stuck_call(self, call: _Call, task: asyncio.Task[None]) -> None:
+    async def _wait_for_stuck_call(self, call: _OpenRequest, task: asyncio.Task[None]) -> None:
         place = _place(getattr(call.running, "ag_frame", None) or getattr(call.running, "cr_frame", None))
         internal_logger().warning(
             "%s a cancelled request still runs after %gs and keeps its slot, at %s",
@@ -148,7 +148,7 @@ class ConcurrentLoop:
         await asyncio.wait([task])
         self._stuck_slots -= 1
 
-    async def _run(self, call: _Call) -> None:
+    async def _run(self, call: _OpenRequest) -> None:
         _is_in_request.set(True)
         context = call.exchange.context  # tasks that outlive the request must not keep its payload
         current_request_ids.set(lambda: context.request_id)
@@ -169,7 +169,7 @@ class ConcurrentLoop:
                 except FAILURES as error:
                     self._fail(call, error)
 
-    async def _respond(self, call: _Call) -> None:
+    async def _respond(self, call: _OpenRequest) -> None:
         exchange, state = call.exchange, call.exchange.state
         state.expires_at = self._limit.start()
         call.running = self._forward(exchange.decode(), exchange.context)
@@ -191,7 +191,7 @@ class ConcurrentLoop:
             state.expires_at = self._limit.start()
         exchange.end()
 
-    def _fail(self, call: _Call, error: BaseException) -> None:
+    def _fail(self, call: _OpenRequest, error: BaseException) -> None:
         """Fails the request of the current task, unless the error is only the cancellation of this task."""
         exit_if_forked()
         task = asyncio.current_task()
@@ -206,7 +206,7 @@ class ConcurrentLoop:
 
             replace_process(self._channel, reason, started, flush)
 
-    def _expire(self, call: _Call) -> None:
+    def _expire(self, call: _OpenRequest) -> None:
         call.exchange.fail(self._limit.error())
         call.exchange.flush()
 

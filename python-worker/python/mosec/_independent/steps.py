@@ -66,7 +66,7 @@ def _with_result(generator: Generator[Any, None, Any]) -> Iterator[Any]:
 
 
 @dataclass(eq=False)
-class _Call:
+class _SteppedRequest:
     """A request, from its arrival until its state has ended."""
 
     exchange: Exchange
@@ -90,12 +90,12 @@ class StepLoop:
         self._size = worker.max_batch_size
         self._limit = limit
         #: Requests that have not started, oldest first. Both threads use it, but only with atomic operations.
-        self._waiting: dict[_Call, None] = {}
-        self._running: list[_Call] = []
+        self._waiting: dict[_SteppedRequest, None] = {}
+        self._running: list[_SteppedRequest] = []
         #: The request that `can_start` has rejected since the last one ended.
-        self._rejected: _Call | None = None
+        self._rejected: _SteppedRequest | None = None
         #: The requests for which user code runs at the moment.
-        self._current: list[_Call] = []
+        self._current: list[_SteppedRequest] = []
         self._changed = threading.Event()
         self._is_stopped = False
         self._has_traces = False
@@ -155,7 +155,7 @@ class StepLoop:
                 self._running.append(call)
             self._waiting.pop(call, None)
 
-    def _step(self, calls: list[_Call]) -> None:
+    def _step(self, calls: list[_SteppedRequest]) -> None:
         with self._user_code(calls):
             for call, result in zip(calls, self._results([call.state for call in calls]), strict=True):
                 try:
@@ -174,7 +174,7 @@ class StepLoop:
             raise TypeError("step returned the class Done: write `Done()`")
         return results
 
-    def _end(self, calls: list[_Call]) -> None:
+    def _end(self, calls: list[_SteppedRequest]) -> None:
         for call in calls:
             self._running.remove(call)
             self._rejected = None
@@ -182,7 +182,7 @@ class StepLoop:
                 self._steps.end(call.state)
 
     @contextlib.contextmanager
-    def _user_code(self, calls: list[_Call]) -> Iterator[None]:
+    def _user_code(self, calls: list[_SteppedRequest]) -> Iterator[None]:
         """Runs a block with the time limit of the stage. If it raises an error, these requests fail."""
         self._current = calls
         try:
@@ -205,13 +205,13 @@ class StepLoop:
             exchanges = [call.exchange for call in started]
             replace_process(self._channel, self._fatal_reason, exchanges, functools.partial(self._flush, started))
 
-    def _fail(self, calls: list[_Call], error: BaseException) -> None:
+    def _fail(self, calls: list[_SteppedRequest], error: BaseException) -> None:
         for call in calls:
             call.exchange.fail(error, is_shared=len(calls) > 1)
             self._fatal_reason = self._fatal_reason or call.exchange.fatal_reason
         self._flush(calls)
 
-    def _flush(self, calls: list[_Call]) -> None:
+    def _flush(self, calls: list[_SteppedRequest]) -> None:
         """Sends the encoded data, and waits for the other thread but not for clients.
 
         Without waiting, data could pile up between the threads, and a step that holds the interpreter lock would delay
@@ -233,14 +233,14 @@ class StepLoop:
         self._io.run_forever()  # the last step may still call `_flush`
 
     async def _handle(self, exchange: Exchange) -> None:
-        call = _Call(exchange)
+        call = _SteppedRequest(exchange)
         self._waiting[call] = None
         self._changed.set()
         await exchange.closed.wait()
         self._waiting.pop(call, None)
         self._changed.set()
 
-    def _write(self, calls: list[_Call], done: queue.SimpleQueue[None]) -> None:
+    def _write(self, calls: list[_SteppedRequest], done: queue.SimpleQueue[None]) -> None:
         try:
             for call in calls:
                 call.exchange.flush()
@@ -249,7 +249,7 @@ class StepLoop:
         finally:
             done.put(None)
 
-    async def _wait_for_client(self, call: _Call) -> None:
+    async def _wait_for_client(self, call: _SteppedRequest) -> None:
         await call.exchange.drain()
         call.drain_task = None
         self._changed.set()

@@ -8,7 +8,7 @@ from mosec._batching.forward import with_context
 from mosec._independent.connection import Exchange
 from mosec._responses.complete import JSON
 from mosec._tensors.forward import TensorForward
-from mosec._tensors.requests import LENGTH_HEADER, Request
+from mosec._tensors.requests import LENGTH_HEADER, TensorRequest
 from mosec._tensors.responses import encode_outputs
 from mosec._tensors.signature import checked_arrays
 from mosec.context import Context
@@ -21,7 +21,7 @@ class _TensorExchange(Exchange):
         super().__init__(*arguments)
         self._tensors = tensors
 
-    def decode(self) -> Request | bytes:
+    def decode(self) -> TensorRequest | bytes:
         if not self._body.is_from_client:
             return self._tensors.decoder.from_arrays(self._body.decode(self._worker, self.context))
         return self._tensors.decode_body(self.state.flags(), self.state.headers(), memoryview(self._body.payload))
@@ -38,7 +38,7 @@ class TensorCodec:
     async def forward(self, data: Any, context: Context) -> Any:
         if isinstance(data, bytes):  # a description of the model
             return Response(data, content_type=JSON)
-        request = data if isinstance(data, Request) else self._tensors.decoder.from_example(data)
+        request = data if isinstance(data, TensorRequest) else self._tensors.decoder.from_example(data)
         context._parameters = request.head.parameters
         result = await self._forward_arrays(self._tensors.inputs_of([request]), context)
         outputs = checked_arrays(self._tensors.signature.outputs, result, errors.ServerError)

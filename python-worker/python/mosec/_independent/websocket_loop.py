@@ -9,7 +9,7 @@ from typing import Any, cast
 
 from mosec._batching.forward import with_context
 from mosec._independent.caller import CallerLoop
-from mosec._independent.concurrent import _Call
+from mosec._independent.concurrent import _OpenRequest
 from mosec._independent.time_limit import TimeLimit
 from mosec._independent.websocket import WebSocket
 from mosec._options.stage import require, seconds
@@ -53,7 +53,7 @@ class WebSocketLoop(CallerLoop):
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(exchange.disconnected.wait(), _CLOSE_SECONDS)
 
-    async def _respond(self, call: _Call) -> None:
+    async def _respond(self, call: _OpenRequest) -> None:
         socket = cast(WebSocket, call.exchange)
         socket.state.expires_at = self._limit.start()
         call.running = self._forward(socket, socket.context)
@@ -67,7 +67,7 @@ class WebSocketLoop(CallerLoop):
         await socket.send(None if isinstance(call.running, AsyncIterator) else call.running)
         socket.end()
 
-    def _fail(self, call: _Call, error: BaseException) -> None:
+    def _fail(self, call: _OpenRequest, error: BaseException) -> None:
         # A task that reads the messages is often in an `asyncio.TaskGroup`.
         while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
             error = error.exceptions[0]

@@ -9,7 +9,7 @@ from mosec._batching.groups import ItemQueue
 from mosec._batching.open_batches import OpenRequest
 from mosec._native import Channel
 from mosec._tensors.forward import TensorForward
-from mosec._tensors.requests import Request
+from mosec._tensors.requests import TensorRequest
 from mosec._tensors.responses import TensorEncoder
 from mosec.errors import ServerError
 from mosec.worker import INGRESS, Worker
@@ -24,9 +24,9 @@ class TensorBatchCodec(BatchCodec):
         self._forward = forward
         self._max_batch_size = worker.max_batch_size
 
-    def decode_for_batch(self, flags: int, data: Any, running: Running) -> Request | bytes:
+    def decode_for_batch(self, flags: int, data: Any, running: Running) -> TensorRequest | bytes:
         """Returns the response if the client asks for a description of the model."""
-        if type(data) is Request:
+        if type(data) is TensorRequest:
             return data
         if not flags & INGRESS:
             return self._forward.decoder.from_arrays(self.decode(flags, data, running), len(data))
@@ -40,7 +40,7 @@ class TensorBatchCodec(BatchCodec):
         return ItemQueue(max_size, self._max_batch_size, pads=False)
 
     def split(self, request: OpenRequest) -> list[float]:
-        if type(request.data) is not Request:
+        if type(request.data) is not TensorRequest:
             return []
         forward = self._forward
         request.items = request.data.slices(forward.signature.max_rows)

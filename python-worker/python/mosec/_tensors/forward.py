@@ -10,7 +10,7 @@ import numpy as np
 from mosec import _facts
 from mosec._batching.forward import Forward
 from mosec._modes import dry_run
-from mosec._tensors.requests import LENGTH_HEADER, Decoder, Request
+from mosec._tensors.requests import LENGTH_HEADER, Decoder, TensorRequest
 from mosec._tensors.responses import model_name
 from mosec._tensors.signature import Array, Arrays, Signature, checked_arrays
 from mosec.context import Context, _parse_headers
@@ -31,7 +31,7 @@ class TensorForward(Forward):
         self.decoder = Decoder(self.signature, worker.max_request_items)
         self._is_dry_run = dry_run.is_on()
 
-    def decode_body(self, flags: int, header_lines: bytes, body: memoryview) -> Request | bytes:
+    def decode_body(self, flags: int, header_lines: bytes, body: memoryview) -> TensorRequest | bytes:
         """Returns the response if the client asks for a description of the model."""
         if self._is_dry_run:
             return self.decoder.from_example(self._worker.deserialize(body))
@@ -41,8 +41,8 @@ class TensorForward(Forward):
         return self.decoder.from_body(body, json_bytes or len(body))
 
     def call(self, data: Any, ctx: Any = None) -> Any:
-        """Takes a `Request` and returns it with its outputs. If the stage batches, both are lists."""
-        requests: list[Request] = data if self._batching else [data]
+        """Takes a `TensorRequest` and returns it with its outputs. If the stage batches, both are lists."""
+        requests: list[TensorRequest] = data if self._batching else [data]
         if self.takes_context:
             contexts = ctx if self._batching else [ctx]
             of_rows = []
@@ -59,7 +59,7 @@ class TensorForward(Forward):
             context._batch_key = self.keys.of(request.arrays, context).value if self.keys.methods else None
             self.call(*(([request], [context]) if self._batching else (request, context)))
 
-    def inputs_of(self, requests: list[Request]) -> Arrays:
+    def inputs_of(self, requests: list[TensorRequest]) -> Arrays:
         return {name: self._join([request.arrays[name] for request in requests]) for name in self.signature.inputs}
 
     def _join(self, arrays: list[Array]) -> Array:
@@ -84,7 +84,7 @@ def _read_headers(lines: bytes) -> tuple[int, Any]:
     return int(text or 0), None
 
 
-def _divide(requests: list[Request], outputs: Arrays) -> list[tuple[Request, Arrays]]:
+def _divide(requests: list[TensorRequest], outputs: Arrays) -> list[tuple[TensorRequest, Arrays]]:
     results, end = [], 0
     for request in requests:
         start, end, own = end, end + request.rows, {}

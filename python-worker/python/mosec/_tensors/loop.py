@@ -11,7 +11,7 @@ from mosec._native import Channel
 from mosec._responses.failure import FAILURES
 from mosec._tensors.codec import TensorBatchCodec
 from mosec._tensors.forward import TensorForward
-from mosec._tensors.requests import Request
+from mosec._tensors.requests import TensorRequest
 from mosec.errors import ClientError, HTTPError, ValidationError
 from mosec.worker import Worker
 
@@ -62,7 +62,7 @@ class TensorLoop(BatchLoop):
             except FAILURES as error:
                 responses[position] = self.error_response(error)
                 continue
-            if isinstance(request, Request):
+            if isinstance(request, TensorRequest):
                 items[position] = flags, request
                 rows += request.rows
                 keys.add(request.head.key)

@@ -41,7 +41,7 @@ class Head:
 
 
 @dataclass(slots=True)
-class Request:
+class TensorRequest:
     """A request, or a slice of its rows. `forward` cannot modify its arrays, so it can run again."""
 
     head: Head
@@ -55,11 +55,11 @@ class Request:
         """The limits of open batches measure a request like its payload."""
         return self.payload_bytes
 
-    def slices(self, max_rows: int) -> list["Request"]:
+    def slices(self, max_rows: int) -> list["TensorRequest"]:
         if self.rows <= max_rows or not max_rows:
             return [self]
         ranges = ((start, min(start + max_rows, self.rows)) for start in range(0, self.rows, max_rows))
-        return [Request(self.head, {name: x[a:b] for name, x in self.arrays.items()}, b - a) for a, b in ranges]
+        return [TensorRequest(self.head, {name: x[a:b] for name, x in self.arrays.items()}, b - a) for a, b in ranges]
 
 
 class Decoder:
@@ -69,17 +69,17 @@ class Decoder:
         self._signature, self._row_limit = signature, signature.max_rows * max_slices
         self._heads: dict[tuple[bool, bytes] | None, Head] = {}
 
-    def from_arrays(self, given: Any, payload_bytes: int = 0) -> Request:
+    def from_arrays(self, given: Any, payload_bytes: int = 0) -> TensorRequest:
         arrays = checked_arrays(self._signature.inputs, given, ClientError)
         head = self._create_head({name: array.shape for name, array in arrays.items()}, {})
-        return Request(head, arrays, head.rows, payload_bytes)
+        return TensorRequest(head, arrays, head.rows, payload_bytes)
 
-    def from_example(self, example: Any) -> Request:
+    def from_example(self, example: Any) -> TensorRequest:
         request = self.from_arrays(example)
         request.head.outputs = [(tensor, True) for tensor in self._signature.outputs.values()]
         return request
 
-    def from_body(self, body: memoryview, json_bytes: int) -> Request:
+    def from_body(self, body: memoryview, json_bytes: int) -> TensorRequest:
         if json_bytes > len(body):
             raise ClientError(f"expected at most the body's {len(body)} bytes as {LENGTH_HEADER}, found {json_bytes}")
         found = _match_id(body, 0, json_bytes)
@@ -103,7 +103,7 @@ class Decoder:
                 arrays[tensor.name] = values.from_json(tensor, shape, data)
         if rest is None:
             head.inputs = []  # lists need many times the memory of arrays
-        return Request(head, arrays, head.rows, len(body), id_)
+        return TensorRequest(head, arrays, head.rows, len(body), id_)
 
     def _parse(self, text: memoryview) -> tuple[Head, bytes]:
         try:

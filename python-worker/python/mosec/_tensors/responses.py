@@ -7,7 +7,7 @@ from typing import Any
 from mosec import errors
 from mosec._batching.result_encoder import ResultEncoder
 from mosec._tensors import values
-from mosec._tensors.requests import LENGTH_HEADER, Request
+from mosec._tensors.requests import LENGTH_HEADER, TensorRequest
 from mosec._tensors.signature import Arrays, Tensor
 from mosec.context import Context, RequestState
 
@@ -16,7 +16,7 @@ _BINARY_START = f"200\n{LENGTH_HEADER}:%d\ncontent-type:application/octet-stream
 
 
 class TensorEncoder(ResultEncoder):
-    def encode(self, flags: int, result: tuple[Request, Arrays] | bytes) -> tuple[int, Any]:
+    def encode(self, flags: int, result: tuple[TensorRequest, Arrays] | bytes) -> tuple[int, Any]:
         """The payload may refer to the arrays, so it must be sent before the next call of `forward`."""
         if not isinstance(result, tuple):  # a description of the model
             return errors.OK, result
@@ -27,7 +27,7 @@ class TensorEncoder(ResultEncoder):
         return (errors.RESPONSE, [_BINARY_START % (len(text), text), *pieces]) if pieces else (errors.OK, text)
 
 
-def encode_outputs(flags: int, request: Request, arrays: Arrays) -> tuple[bytes, list[Any]]:
+def encode_outputs(flags: int, request: TensorRequest, arrays: Arrays) -> tuple[bytes, list[Any]]:
     """Returns the JSON of a response, and the binary data that follows it."""
     entries, pieces = [], []
     for tensor, is_binary in request.head.outputs:

@@ -470,7 +470,11 @@ impl<T: Queued> Queue<T> {
     #[inline]
     fn find_lane(&self, source: LaneKey) -> Option<usize> {
         let find = |source| self.lanes.iter().position(|lane| lane.source == source);
-        find(source).or_else(|| find(LaneKey { key: None, ..source }).filter(|_| self.is_out_of_lanes()))
+        let own = find(source);
+        if own.is_none() && self.is_out_of_lanes() {
+            return find(LaneKey { key: None, ..source });
+        }
+        own
     }
 
     fn is_out_of_lanes(&self) -> bool {
@@ -487,7 +491,9 @@ impl<T: Queued> Queue<T> {
             self.lanes[index].last_turn = 0;
             return index;
         }
-        source.key.take_if(|_| self.is_out_of_lanes());
+        if self.is_out_of_lanes() {
+            source.key = None;
+        }
         self.lanes.push(Lane::new(source));
         self.lanes.len() - 1
     }

@@ -36,8 +36,10 @@ impl<T: Queued> Queue<T> {
             let caller = lane.source.caller.map_or(0, |stage| u32::from(stage.0) + 1);
             SipHasher13::new().hash(&(u64::from(key) << 32 | u64::from(caller)).to_le_bytes()) as u32
         };
-        let sum = self.client_lanes().map(hash).fold(0, u32::wrapping_add);
-        NonZeroU32::new(sum).filter(|_| !self.has_gathered_calls())
+        if self.has_gathered_calls() {
+            return None;
+        }
+        NonZeroU32::new(self.client_lanes().map(hash).fold(0, u32::wrapping_add))
     }
 
     fn has_gathered_calls(&self) -> bool {

@@ -139,8 +139,9 @@ impl Update<'_> {
     /// Adapts the weight of a step to the replicas that serve during it. The weight of a canary is the user's.
     pub(super) fn balanced(&self, step: Step) -> Step {
         let is_divided = step.phase == Phase::Rolling && self.deployment().weight < 100;
-        let Some(serving) = self.serving.filter(|_| is_divided) else {
-            return step;
+        let serving = match self.serving {
+            Some(serving) if is_divided => serving,
+            _ => return step,
         };
         let percent = |rollout: &Rollout, kept: &[u32]| {
             let view = RevisionView {
@@ -219,7 +220,11 @@ impl Update<'_> {
     /// Compares the same period of both revisions, if it is known and both get requests.
     fn check_deadlines(&self) -> Option<String> {
         let (new, old) = (self.deployment(), self.serving?.deployment.revision);
-        let recent = self.traffic.counts_in_rollout(old).filter(|_| new.weight < 100);
+        let recent = if new.weight < 100 {
+            self.traffic.counts_in_rollout(old)
+        } else {
+            None
+        };
         let serving = recent.unwrap_or_else(|| self.traffic.counts(old));
         let counts = self.traffic.counts(new.revision);
         counts.check_deadlines(&serving, &new.spec.rollout.thresholds)
@@ -363,10 +368,11 @@ impl Update<'_> {
         if self.awaits_serving_revision() && !is_canary {
             return Some(WaitReason::Serving(self.spec().name.clone()));
         }
-        let canary = spec
-            .canary
-            .as_ref()
-            .filter(|_| is_canary && !self.rollout.promoted);
+        let canary = if is_canary && !self.rollout.promoted {
+            spec.canary.as_ref()
+        } else {
+            None
+        };
         // Report this before the minimum time, because the rollout never continues without the user.
         if canary.is_some_and(|canary| !canary.auto_promote) {
             return Some(self.manual_canary_reason());

@@ -93,11 +93,10 @@ impl Scaler {
     /// Explains the size of each stage of an active revision. The texts of stages without `max_replicas` are empty.
     pub fn explain_sizes(&self, rollout: &Rollout) -> Vec<String> {
         let deployment = &rollout.deployment;
-        let Some(observed) = self
-            .observed
-            .get(&deployment.revision)
-            .filter(|_| deployment.activity.is_active())
-        else {
+        if !deployment.activity.is_active() {
+            return Vec::new();
+        }
+        let Some(observed) = self.observed.get(&deployment.revision) else {
             return Vec::new();
         };
         let explain = |(index, stage)| explain_size(rollout, observed, index, stage).unwrap_or_default();

@@ -162,7 +162,13 @@ impl Scaler {
         let change = self.observed.iter().find_map(|(revision, observed)| {
             let rollout = cluster.model.rollouts.get(revision)?;
             let must_stop = round.reserved.evicted.contains_key(revision);
-            let stop = || activity::stop(cluster, rollout, observed, must_stop).filter(|_| may_stop);
+            let stop = || {
+                if may_stop {
+                    activity::stop(cluster, rollout, observed, must_stop)
+                } else {
+                    None
+                }
+            };
             activity::follow_start(cluster, rollout, observed).or_else(stop)
         });
         change.or_else(|| {
@@ -251,8 +257,10 @@ impl Scaler {
         let stopped = || {
             let canary = model.rollouts.get(&revision).filter(|it| !it.promoted)?;
             let serving = &model.serving(&canary.deployment.spec.name)?.deployment;
+            if serving.activity != Activity::Stopped {
+                return None;
+            }
             self.awaited_room(serving.revision)
-                .filter(|_| serving.activity == Activity::Stopped)
         };
         match self.round.waiting.get(&revision) {
             Some(wait) => wait.is_temporary,

@@ -98,15 +98,14 @@ impl Observed {
             // A long stop that is called off has cost its clients as much as a start.
             let has_paused =
                 self.activity == Activity::Stopping && self.age(now) > self.start_time.max(SLOW_STOP);
+            let keeps_turn = deployment.activity.has_replicas() && !has_paused;
             *self = Self {
                 start_time: self.start_time,
                 demand: self.demand,
                 recent_responses: self.recent_responses,
                 has_failed: self.has_failed && deployment.activity.awaits_start(),
                 failed_nodes: std::mem::take(&mut self.failed_nodes),
-                turn_began: self
-                    .turn_began
-                    .filter(|_| deployment.activity.has_replicas() && !has_paused),
+                turn_began: if keeps_turn { self.turn_began } else { None },
                 ..Self::new(deployment, version, now)
             };
         }

@@ -33,10 +33,10 @@ impl Preparation {
         let (spec, revision) = (&deployment.spec, deployment.revision);
         let failed = cluster.failed_nodes(revision);
         let stage_nodes = cluster.model.stage_nodes(deployment);
-        let limit = rollout
-            .time_limit()
-            .filter(|_| deployment.phase.is_rollout())
-            .unwrap_or(spec.step_timeout());
+        let limit = match rollout.time_limit() {
+            Some(limit) if deployment.phase.is_rollout() => limit,
+            _ => spec.step_timeout(),
+        };
         let mut check = |at: &Placement| {
             let (stage, node, key) = (
                 spec.stage(at.stage)?,

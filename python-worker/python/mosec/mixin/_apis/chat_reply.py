@@ -32,7 +32,7 @@ class ToolCall:
 
 
 @dataclass
-class _Call:
+class _ToolCall:
     """A tool call, which an engine sends in fragments."""
 
     index: int
@@ -63,7 +63,7 @@ class ChatReply(Reply):
         self._has_begun = False
         self._stops: StopFilter | None = None
         self._texts: defaultdict[str, list[str]] = defaultdict(list)
-        self._calls: dict[object, _Call] = {}
+        self._calls: dict[object, _ToolCall] = {}
         self._pieces = self._empty_pieces = 0
         #: The reason for which this object has ended the answer, and that of the last model that was passed on.
         self._own_reason: str | None = None
@@ -137,7 +137,7 @@ class ChatReply(Reply):
             call.arguments.append(arguments)
         else:
             call_id = fragment.get("id") or f"call_{os.urandom(12).hex()}"
-            call = self._calls[key] = _Call(len(self._calls), call_id, name, [arguments])
+            call = self._calls[key] = _ToolCall(len(self._calls), call_id, name, [arguments])
             delta = call.to_json()
         return [*self._held_text(), {"tool_calls": [{"index": call.index} | delta]}]
 
