@@ -9,6 +9,12 @@ pub(crate) fn conda_hint(error: &str) -> Option<String> {
     mosec_types::spec::conda::hint(error)
 }
 
+/// Returns the setting to use instead of an unknown argument, if users often guess its name.
+#[pyfunction]
+pub(crate) fn argument_hint(name: &str) -> Option<&'static str> {
+    mosec_manifest::remedy_in_script(name)
+}
+
 /// Converts a manifest to a specification. Both are JSON. The `ValueError` has a line for each mistake.
 #[pyfunction]
 pub(crate) fn read_settings(manifest: &str) -> PyResult<String> {

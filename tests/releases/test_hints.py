@@ -26,6 +26,7 @@ OWNERS = {
     "crates/cli": ["mosectl"],
     "crates/client-tools": ["mosectl"],
     "crates/manifest": ["mosectl"],
+    "crates/manifest/src/hints/guesses.rs": [SCRIPT],
     "crates/programs": ["mosectl"],
     "gateway/src": ["mosec-gateway", SCRIPT],
     "mosectl/src": ["mosectl"],

@@ -20,6 +20,7 @@ mod warnings;
 pub mod write;
 mod yaml;
 
+pub use self::hints::guesses::remedy_in_script;
 pub use self::hints::nearest::nearest_word;
 pub use self::keys::json_schema;
 pub use self::manifest::Manifest;

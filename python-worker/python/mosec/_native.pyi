@@ -25,6 +25,7 @@ __all__ = [
     "run_program",
     "read_settings",
     "conda_hint",
+    "argument_hint",
     "serve",
 ]
 
@@ -184,6 +185,9 @@ def read_settings(manifest: str) -> str:
 
 def conda_hint(error: str) -> str | None:
     """Returns the setting to add if an error says that a common program or library is missing."""
+
+def argument_hint(name: str) -> str | None:
+    """Returns the setting to use instead of an unknown argument, if users often guess its name."""
 
 def parse_time(text: str, whole: bool = True) -> float:
     """Parses a time with a unit, and returns seconds. `whole`: whether it must be whole milliseconds.
