@@ -7,11 +7,22 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use crate::key::ApiKey;
-use crate::spec::PipelineSpec;
+use crate::spec::{EngineSpec, PipelineSpec, StageSpec};
 use crate::text::list_some;
 
+/// The facts about one feature.
+struct Declaration {
+    /// Name in messages between processes, which never changes.
+    name: &'static str,
+    /// Number of the first data format whose members have the feature. The control plane derives the format of a
+    /// specification from it.
+    format: u8,
+    is_needed_by: fn(&PipelineSpec) -> bool,
+}
+
+/// Defines the enum and the list of its variants together, so that the list is complete.
 macro_rules! features {
-    ($($(#[$doc:meta])* $feature:ident = $name:literal,)*) => {
+    ($($(#[$doc:meta])* $feature:ident = $declaration:expr,)*) => {
         /// A setting that a process must know to run a pipeline that uses it.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Feature {
@@ -19,12 +30,11 @@ macro_rules! features {
         }
 
         impl Feature {
-            const ALL: [Self; [$($name),*].len()] = [$(Self::$feature),*];
+            const ALL: [Self; [$(Feature::$feature),*].len()] = [$(Self::$feature),*];
 
-            /// Returns the name in messages between processes, which never changes.
-            pub fn name(self) -> &'static str {
+            fn declaration(self) -> Declaration {
                 match self {
-                    $(Self::$feature => $name,)*
+                    $(Self::$feature => $declaration,)*
                 }
             }
         }
@@ -33,74 +43,213 @@ macro_rules! features {
 
 // New ones go at the end.
 features! {
-    /// [`StageSpec::args`](crate::StageSpec::args).
-    Args = "args",
+    /// [`StageSpec::args`].
+    Args = Declaration {
+        name: "args",
+        format: 3,
+        is_needed_by: |spec| spec.stages.iter().any(|stage| stage.args.is_some()),
+    },
     /// The attribute `max_batch_cost` of a worker class.
-    MaxBatchCost = "max_batch_cost",
+    MaxBatchCost = Declaration {
+        name: "max_batch_cost",
+        format: 3,
+        is_needed_by: |spec| has_class_with(spec, Feature::MaxBatchCost),
+    },
     /// The method `split_request` of a worker class.
-    SplitRequest = "split_request",
+    SplitRequest = Declaration {
+        name: "split_request",
+        format: 3,
+        is_needed_by: |spec| has_class_with(spec, Feature::SplitRequest),
+    },
     /// Requirements that refer to files of the source, such as `-r requirements.txt`.
-    RequirementFiles = "requirements with files",
-    /// [`StageSpec::start_timeout`](crate::StageSpec::start_timeout).
-    StartTimeout = "start_timeout",
+    RequirementFiles = Declaration {
+        name: "requirements with files",
+        format: 3,
+        is_needed_by: |spec| spec.source.has_requirement_files(),
+    },
+    /// [`StageSpec::start_timeout`].
+    StartTimeout = Declaration {
+        name: "start_timeout",
+        format: 3,
+        is_needed_by: |spec| spec.stages.iter().any(|stage| stage.start_timeout.is_some()),
+    },
     /// [`RolloutSpec::in_place`](crate::RolloutSpec::in_place).
-    InPlace = "in_place",
-    /// [`StageSpec::secrets`](crate::StageSpec::secrets).
-    Secrets = "secrets",
+    InPlace = Declaration {
+        name: "in_place",
+        format: 3,
+        is_needed_by: |spec| spec.rollout.in_place,
+    },
+    /// [`StageSpec::secrets`].
+    Secrets = Declaration {
+        name: "secrets",
+        format: 3,
+        is_needed_by: |spec| spec.stages.iter().any(|stage| !stage.secrets.is_empty()),
+    },
     /// API keys that are limited to some pipelines. No pipeline needs it.
-    KeyScopes = "limited keys",
+    KeyScopes = Declaration {
+        name: "limited keys",
+        format: 3,
+        is_needed_by: |_| false,
+    },
     /// Revoked identities and the replacement of the certificate authority. No pipeline needs it.
-    Revocation = "revoke",
+    Revocation = Declaration {
+        name: "revoke",
+        format: 3,
+        is_needed_by: |_| false,
+    },
     /// [`RouteSpec::models`](crate::RouteSpec::models).
-    Models = "models",
-    /// [`StageSpec::max_replicas`](crate::StageSpec::max_replicas).
-    MaxReplicas = "max_replicas",
+    Models = Declaration {
+        name: "models",
+        format: 3,
+        is_needed_by: |spec| spec.routes.iter().any(|route| !route.models.is_empty()),
+    },
+    /// [`StageSpec::max_replicas`].
+    MaxReplicas = Declaration {
+        name: "max_replicas",
+        format: 3,
+        is_needed_by: |spec| spec.stages.iter().any(|stage| stage.max_replicas.is_some()),
+    },
     /// [`PipelineSpec::idle_timeout`].
-    IdleTimeout = "idle_timeout",
+    IdleTimeout = Declaration {
+        name: "idle_timeout",
+        format: 3,
+        is_needed_by: |spec| spec.idle_timeout.is_some(),
+    },
     /// [`PipelineSpec::priority`].
-    Priority = "priority",
-    /// [`StageSpec::model_files`](crate::StageSpec::model_files).
-    ModelFiles = "model_files",
+    Priority = Declaration {
+        name: "priority",
+        format: 3,
+        is_needed_by: |spec| spec.priority > 0,
+    },
+    /// [`StageSpec::model_files`].
+    ModelFiles = Declaration {
+        name: "model_files",
+        format: 3,
+        is_needed_by: |spec| spec.stages.iter().any(|stage| !stage.model_files.is_empty()),
+    },
     /// Kernels, datasets and spaces in `model_files`.
-    RepoTypes = "model_files with types",
-    /// [`EngineSpec::include_usage`](crate::spec::EngineSpec::include_usage).
-    IncludeUsage = "include_usage",
-    /// [`EngineSpec::sticky_responses`](crate::spec::EngineSpec::sticky_responses).
-    StickyResponses = "sticky_responses",
+    RepoTypes = Declaration {
+        name: "model_files with types",
+        format: 4,
+        is_needed_by: |spec| spec.model_files().any(|model| model.type_and_name().0 != "models"),
+    },
+    /// [`EngineSpec::include_usage`].
+    IncludeUsage = Declaration {
+        name: "include_usage",
+        format: 4,
+        is_needed_by: |spec| engines(spec).any(|engine| engine.include_usage),
+    },
+    /// [`EngineSpec::sticky_responses`].
+    StickyResponses = Declaration {
+        name: "sticky_responses",
+        format: 4,
+        is_needed_by: |spec| engines(spec).any(|engine| engine.sticky_responses),
+    },
     /// `path` in `model_files`.
-    ModelPaths = "model_files with paths",
+    ModelPaths = Declaration {
+        name: "model_files with paths",
+        format: 4,
+        is_needed_by: |spec| spec.model_files().any(|model| !model.path.is_empty()),
+    },
     /// `url` in `model_files`.
-    ModelUrls = "model_files with URLs",
-    /// [`StageSpec::calls`](crate::StageSpec::calls).
-    Calls = "calls",
-    /// [`StageSpec::preload`](crate::StageSpec::preload).
-    Preload = "preload",
+    ModelUrls = Declaration {
+        name: "model_files with URLs",
+        format: 4,
+        is_needed_by: |spec| spec.model_files().any(|model| !model.url.is_empty()),
+    },
+    /// [`StageSpec::calls`].
+    Calls = Declaration {
+        name: "calls",
+        format: 4,
+        is_needed_by: |spec| spec.calls().next().is_some(),
+    },
+    /// [`StageSpec::preload`].
+    Preload = Declaration {
+        name: "preload",
+        format: 4,
+        is_needed_by: |spec| spec.stages.iter().any(|stage| stage.preload),
+    },
     /// [`RouteSpec::jobs`](crate::RouteSpec::jobs).
-    Jobs = "jobs",
+    Jobs = Declaration {
+        name: "jobs",
+        format: 4,
+        is_needed_by: |spec| spec.has_jobs(),
+    },
     /// [`RouteSpec::timeout`](crate::RouteSpec::timeout).
-    RouteTimeout = "timeout of a route",
+    RouteTimeout = Declaration {
+        name: "timeout of a route",
+        format: 5,
+        is_needed_by: |spec| spec.routes.iter().any(|route| route.timeout.is_some()),
+    },
     /// Executable files and empty directories in a `path`. Only the list of its files has them, so `mosectl` requires this.
-    FileAttributes = "model_files with attributes",
+    FileAttributes = Declaration {
+        name: "model_files with attributes",
+        format: 5,
+        is_needed_by: |spec| spec.required_features.contains(Feature::FileAttributes.name()),
+    },
     /// [`ApiKey::jobs_of`]. No pipeline needs it.
-    KeySuccessors = "keys with jobs of others",
+    KeySuccessors = Declaration {
+        name: "keys with jobs of others",
+        format: 5,
+        is_needed_by: |_| false,
+    },
     /// [`PythonSource::conda`](crate::spec::PythonSource::conda).
-    Conda = "conda",
-    /// [`EngineSpec::sessions`](crate::spec::EngineSpec::sessions).
-    Sessions = "sessions",
+    Conda = Declaration {
+        name: "conda",
+        format: 5,
+        is_needed_by: |spec| !spec.source.conda.is_empty(),
+    },
+    /// [`EngineSpec::sessions`].
+    Sessions = Declaration {
+        name: "sessions",
+        format: 5,
+        is_needed_by: |spec| engines(spec).any(|engine| engine.sessions.is_some()),
+    },
     /// An engine with the route `/`.
-    RootRoute = "route /",
+    RootRoute = Declaration {
+        name: "route /",
+        format: 5,
+        is_needed_by: |spec| spec.routes.iter().any(|route| route.path == "/"),
+    },
     /// [`PipelineSpec::has_large_payloads`].
-    LargePayloads = "max_request_size above 64MiB",
-    /// [`StageSpec::is_websocket_worker`](crate::StageSpec::is_websocket_worker).
-    WebSockets = "WebSocketWorker",
+    LargePayloads = Declaration {
+        name: "max_request_size above 64MiB",
+        format: 5,
+        is_needed_by: |spec| spec.has_large_payloads(),
+    },
+    /// [`StageSpec::is_websocket_worker`].
+    WebSockets = Declaration {
+        name: "WebSocketWorker",
+        format: 5,
+        is_needed_by: |spec| spec.stages.iter().any(StageSpec::is_websocket_worker),
+    },
     /// [`RouteSpec::protocol`](crate::RouteSpec::protocol).
-    OpenInference = "open_inference",
-    /// [`StageSpec::affinity`](crate::StageSpec::affinity).
-    WorkerAffinity = "affinity of workers",
+    OpenInference = Declaration {
+        name: "open_inference",
+        format: 5,
+        is_needed_by: |spec| spec.routes.iter().any(|route| route.protocol.is_some()),
+    },
+    /// [`StageSpec::affinity`].
+    WorkerAffinity = Declaration {
+        name: "affinity of workers",
+        format: 5,
+        is_needed_by: |spec| spec.stages.iter().any(|stage| stage.affinity.is_some()),
+    },
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.
 const CLASS_FEATURES: &str = "MOSEC_INTERNAL_FEATURES";
+
+fn has_class_with(spec: &PipelineSpec, feature: Feature) -> bool {
+    spec.stages
+        .iter()
+        .filter_map(|stage| stage.env.first()?.get(CLASS_FEATURES))
+        .any(|names| names.split(',').any(|name| name == feature.name()))
+}
+
+fn engines(spec: &PipelineSpec) -> impl Iterator<Item = &EngineSpec> {
+    spec.stages.iter().filter_map(|stage| stage.engine.as_ref())
+}
 
 /// A set of features.
 pub type Features = BTreeSet<Feature>;
@@ -108,6 +257,16 @@ pub type Features = BTreeSet<Feature>;
 impl Feature {
     /// The last feature of 0.2.0. That release must run pipelines with its features, so they are not listed as required.
     const LAST_UNLISTED: Self = Self::ModelFiles;
+
+    /// Returns the name in messages between processes, which never changes.
+    pub fn name(self) -> &'static str {
+        self.declaration().name
+    }
+
+    /// Returns the number of the first data format whose members have the feature.
+    pub fn format(self) -> u8 {
+        self.declaration().format
+    }
 
     /// Returns whether the `mosec` package of workers must know the feature, too.
     pub fn concerns_workers(self) -> bool {
@@ -130,44 +289,7 @@ impl Feature {
 
     /// Returns the features that a pipeline needs.
     pub fn needed_by(spec: &PipelineSpec) -> Features {
-        let engines = || spec.stages.iter().filter_map(|stage| stage.engine.as_ref());
-        let is_needed = |feature: &Self| match feature {
-            Self::Args => spec.stages.iter().any(|stage| stage.args.is_some()),
-            Self::RequirementFiles => spec.source.has_requirement_files(),
-            Self::StartTimeout => spec.stages.iter().any(|stage| stage.start_timeout.is_some()),
-            Self::Conda => !spec.source.conda.is_empty(),
-            Self::WebSockets => spec.stages.iter().any(crate::StageSpec::is_websocket_worker),
-            Self::InPlace => spec.rollout.in_place,
-            Self::MaxReplicas => spec.stages.iter().any(|stage| stage.max_replicas.is_some()),
-            Self::IdleTimeout => spec.idle_timeout.is_some(),
-            Self::Priority => spec.priority > 0,
-            Self::Secrets => spec.stages.iter().any(|stage| !stage.secrets.is_empty()),
-            Self::Models => spec.routes.iter().any(|route| !route.models.is_empty()),
-            Self::ModelFiles => spec.stages.iter().any(|stage| !stage.model_files.is_empty()),
-            Self::RepoTypes => spec
-                .model_files()
-                .any(|model| model.type_and_name().0 != "models"),
-            Self::ModelPaths => spec.model_files().any(|model| !model.path.is_empty()),
-            Self::ModelUrls => spec.model_files().any(|model| !model.url.is_empty()),
-            Self::IncludeUsage => engines().any(|engine| engine.include_usage),
-            Self::StickyResponses => engines().any(|engine| engine.sticky_responses),
-            Self::Sessions => engines().any(|engine| engine.sessions.is_some()),
-            Self::RootRoute => spec.routes.iter().any(|route| route.path == "/"),
-            Self::Calls => spec.calls().next().is_some(),
-            Self::Preload => spec.stages.iter().any(|stage| stage.preload),
-            Self::WorkerAffinity => spec.stages.iter().any(|stage| stage.affinity.is_some()),
-            Self::Jobs => spec.has_jobs(),
-            Self::OpenInference => spec.routes.iter().any(|route| route.protocol.is_some()),
-            Self::LargePayloads => spec.has_large_payloads(),
-            Self::RouteTimeout => spec.routes.iter().any(|route| route.timeout.is_some()),
-            Self::FileAttributes => spec.required_features.contains(feature.name()),
-            Self::KeyScopes | Self::KeySuccessors | Self::Revocation => false,
-            Self::MaxBatchCost | Self::SplitRequest => spec
-                .stages
-                .iter()
-                .filter_map(|stage| stage.env.first()?.get(CLASS_FEATURES))
-                .any(|names| names.split(',').any(|name| name == feature.name())),
-        };
+        let is_needed = |feature: &Self| (feature.declaration().is_needed_by)(spec);
         Self::ALL.into_iter().filter(is_needed).collect()
     }
 

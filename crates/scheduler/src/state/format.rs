@@ -13,19 +13,18 @@
 //! Formats 1 to 5 are released, and a test compares them with the records of the releases. Additions go into format 6.
 //! The first one defines its constant and raises [`Formats::BUILD`]. For each addition:
 //! 1. List the new fields with their format in `stored_fields.txt`. A test prints the missing lines.
-//! 2. Return the format for the new command or field in `Command::format`.
+//! 2. Return the format for the new command or field in `Command::format`. A setting of a pipeline gets a [`Feature`]
+//!    with this format instead. Pipelines that use it then list it in `required_features`.
 //! 3. If the cluster can work without the addition, remove it in `Command::adapted_to` until the format is
 //!    the current one. Otherwise the proposer must reject the command with an error message.
 //! 4. Give new fields of the state a serde default, skip that default when writing, and set them only by such commands.
-//! 5. If gateways or agents must know a new setting, add a [`Feature`] for it. Pipelines that use it then list it in
-//!    `required_features`. In messages, give it a new field, because an unknown value of an enum fails the whole topology.
+//! 5. In messages, give a new setting a new field, because an unknown value of an enum fails the whole topology.
 //!
 //! Never remove a released field, or change its name or meaning: data of every release must open (ADR 28).
 
 use std::fmt;
 
 use mosec_types::feature::Feature;
-use mosec_types::spec::ModelKind;
 use mosec_types::{PipelineSpec, RouteSpec, StageSpec};
 use serde::{Deserialize, Serialize};
 
@@ -157,161 +156,66 @@ pub enum FormatError {
     TooOld { found: Format, supported: Formats },
 }
 
+/// Released features that do not raise the format of a specification, because they are only values of older fields.
+const FEATURES_WITHOUT_FORMAT: [Feature; 3] =
+    [Feature::MaxBatchCost, Feature::SplitRequest, Feature::RepoTypes];
+
 /// Returns the format that members with a feature support.
 pub fn feature_format(feature: Feature) -> Format {
-    match feature {
-        Feature::MaxReplicas | Feature::IdleTimeout | Feature::Priority => THIRD,
-        Feature::Args | Feature::MaxBatchCost | Feature::SplitRequest => THIRD,
-        Feature::RequirementFiles | Feature::StartTimeout | Feature::InPlace | Feature::ModelFiles => THIRD,
-        Feature::Secrets | Feature::KeyScopes | Feature::Revocation | Feature::Models => THIRD,
-        Feature::IncludeUsage | Feature::StickyResponses | Feature::Calls => FOURTH,
-        Feature::ModelPaths | Feature::ModelUrls => FOURTH,
-        Feature::RepoTypes | Feature::Preload | Feature::Jobs => FOURTH,
-        Feature::OpenInference => FIFTH,
-        Feature::Conda | Feature::Sessions | Feature::RootRoute | Feature::WebSockets => FIFTH,
-        Feature::WorkerAffinity => FIFTH,
-        Feature::LargePayloads => FIFTH,
-        Feature::RouteTimeout | Feature::FileAttributes | Feature::KeySuccessors => FIFTH,
-    }
+    Format(feature.format())
 }
 
 /// Returns the lowest format that can represent a specification.
 ///
-/// This and the next functions name every field, so that each new one needs a decision.
+/// A new setting gets its format from its [`Feature`], so it needs no code here.
 pub(super) fn spec_format(spec: &PipelineSpec) -> Format {
-    let PipelineSpec {
-        name: _,
-        source,
-        timeout: _,
-        capacity: _,
-        max_request_bytes: _,
-        openapi: _,
-        stages,
-        routes,
-        drain_timeout,
-        keys,
-        rollout,
-        idle_timeout,
-        max_start_wait,
-        priority,
-        required_features,
-    } = spec;
-    let files = source.has_requirement_files();
-    let own = [
-        format_if(!required_features.is_empty(), FOURTH),
-        format_if(required_features.contains(Feature::FileAttributes.name()), FIFTH),
-        format_if(spec.has_large_payloads(), feature_format(Feature::LargePayloads)),
-        format_if(stages.iter().any(StageSpec::is_websocket_worker), FIFTH),
-        format_if(files, feature_format(Feature::RequirementFiles)),
-        format_if(!source.conda.is_empty(), feature_format(Feature::Conda)),
-        format_if(rollout.in_place, feature_format(Feature::InPlace)),
-        format_if(
-            idle_timeout.or(*max_start_wait).is_some(),
-            feature_format(Feature::IdleTimeout),
-        ),
-        format_if(*priority > 0, feature_format(Feature::Priority)),
-        format_if(rollout.progress_deadline.is_some(), SECOND),
-        format_if(drain_timeout.is_some() || keys.is_required(), SECOND),
-    ];
-    let parts = stages
-        .iter()
-        .map(stage_format)
-        .chain(routes.iter().map(route_format));
-    parts.chain(own).fold(FIRST, Format::max)
+    let mut format = format_without_features(spec);
+    for feature in Feature::needed_by(spec) {
+        if !FEATURES_WITHOUT_FORMAT.contains(&feature) {
+            format = format.max(feature_format(feature));
+        }
+    }
+    format
 }
 
-/// A new field also needs a [`Feature`], because agents and gateways of earlier releases would ignore it.
-fn stage_format(stage: &StageSpec) -> Format {
-    let StageSpec {
-        name: _,
-        module: _,
-        class: _,
-        replicas: _,
-        max_batch_size: _,
-        max_wait: _,
-        batching: _,
-        timeout: _,
-        env: _,
-        node_selector: _,
-        delivery: _,
-        attempts: _,
-        mime: _,
-        streaming: _,
-        request_headers: _,
-        needs: _,
-        engine,
-        max_concurrency,
-        spread,
-        anti_affinity,
-        max_requests,
-        max_memory,
-        args,
-        start_timeout,
-        secrets,
-        model_files,
-        max_replicas,
-        target_load,
-        calls,
-        preload,
-        affinity,
-    } = stage;
-    let has_rules = engine.as_ref().is_some_and(|engine| !engine.rules.are_off());
-    let formats = [
-        format_if(!spread.is_empty() || !anti_affinity.is_empty(), SECOND),
-        format_if(max_requests.is_some() || max_memory.is_some(), SECOND),
-        format_if(max_concurrency.is_some() || engine.is_some(), SECOND),
-        format_if(has_rules, THIRD),
-        format_if(stage.sessions().is_some(), feature_format(Feature::Sessions)),
-        format_if(
-            engine
-                .as_ref()
-                .is_some_and(|engine| engine.include_usage || engine.sticky_responses),
-            FOURTH,
-        ),
-        format_if(
-            max_replicas.or(*target_load).is_some(),
-            feature_format(Feature::MaxReplicas),
-        ),
-        format_if(!calls.is_empty(), feature_format(Feature::Calls)),
-        format_if(affinity.is_some(), feature_format(Feature::WorkerAffinity)),
-        format_if(*preload, feature_format(Feature::Preload)),
-        format_if(args.is_some(), feature_format(Feature::Args)),
-        format_if(start_timeout.is_some(), feature_format(Feature::StartTimeout)),
-        format_if(!secrets.is_empty(), feature_format(Feature::Secrets)),
-        format_if(!model_files.is_empty(), feature_format(Feature::ModelFiles)),
-        format_if(model_files.iter().any(|it| it.kind() != ModelKind::Hub), FOURTH),
-    ];
-    formats.into_iter().fold(FIRST, Format::max)
+/// Returns the lowest format for the released fields that have no feature of their own.
+fn format_without_features(spec: &PipelineSpec) -> Format {
+    if !spec.required_features.is_empty() {
+        return FOURTH;
+    }
+    if spec.max_start_wait.is_some() || spec.stages.iter().any(stage_needs_third_format) {
+        return THIRD;
+    }
+    if spec.rollout.progress_deadline.is_some()
+        || spec.drain_timeout.is_some()
+        || spec.keys.is_required()
+        || spec.stages.iter().any(stage_needs_second_format)
+        || spec.routes.iter().any(route_needs_second_format)
+    {
+        return SECOND;
+    }
+    FIRST
 }
 
-fn route_format(route: &RouteSpec) -> Format {
-    let RouteSpec {
-        path,
-        stages: _,
-        strip,
-        methods,
-        public,
-        models,
-        jobs,
-        timeout,
-        protocol,
-    } = route;
-    format_if(*public || !methods.is_empty() || !strip.is_empty(), SECOND)
-        .max(format_if(!models.is_empty(), feature_format(Feature::Models)))
-        .max(format_if(path == "/", feature_format(Feature::RootRoute)))
-        .max(format_if(jobs.is_some(), feature_format(Feature::Jobs)))
-        .max(format_if(
-            protocol.is_some(),
-            feature_format(Feature::OpenInference),
-        ))
-        .max(format_if(
-            timeout.is_some(),
-            feature_format(Feature::RouteTimeout),
-        ))
+fn stage_needs_third_format(stage: &StageSpec) -> bool {
+    let has_rules = stage
+        .engine
+        .as_ref()
+        .is_some_and(|engine| !engine.rules.are_off());
+    has_rules || stage.target_load.is_some()
 }
 
-fn format_if(is_used: bool, format: Format) -> Format {
-    if is_used { format } else { FIRST }
+fn stage_needs_second_format(stage: &StageSpec) -> bool {
+    !stage.spread.is_empty()
+        || !stage.anti_affinity.is_empty()
+        || stage.max_requests.is_some()
+        || stage.max_memory.is_some()
+        || stage.max_concurrency.is_some()
+        || stage.engine.is_some()
+}
+
+fn route_needs_second_format(route: &RouteSpec) -> bool {
+    route.public || !route.methods.is_empty() || !route.strip.is_empty()
 }
 
 #[cfg(test)]
