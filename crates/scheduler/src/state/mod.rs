@@ -14,6 +14,8 @@ pub mod model;
 mod reply;
 #[cfg(test)]
 mod stored_fields;
+#[cfg(test)]
+mod stored_settings;
 
 pub use apply::adopt::commands_to_adopt;
 pub use apply::apply;

@@ -45,7 +45,7 @@ fn each_stored_field_is_listed_with_a_format_of_this_build() {
     );
     assert!(
         added.is_empty(),
-        "these fields have no format: follow the steps in format.rs\n{added}"
+        "these fields have no format: add them to stored_fields.txt, and follow the steps in format.rs\n{added}"
     );
     for (format, field) in parse(LISTED) {
         assert!(
