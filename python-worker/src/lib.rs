@@ -35,7 +35,7 @@ mod _native {
     #[pymodule_export]
     use super::secrets::{mask_secrets, remember_secrets};
     #[pymodule_export]
-    use super::settings::{argument_hint, conda_hint, read_settings};
+    use super::settings::{argument_hint, conda_hint, read_settings, worker_keys};
     #[pymodule_export]
     use super::units::{parse_bool, parse_choice, parse_number, parse_parts, parse_size, parse_time};
 

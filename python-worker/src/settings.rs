@@ -15,6 +15,12 @@ pub(crate) fn argument_hint(name: &str) -> Option<&'static str> {
     mosec_manifest::remedy_in_script(name)
 }
 
+/// Returns the keys of a stage with a worker in a manifest.
+#[pyfunction]
+pub(crate) fn worker_keys() -> Vec<&'static str> {
+    mosec_manifest::stage::table::worker_keys()
+}
+
 /// Converts a manifest to a specification. Both are JSON. The `ValueError` has a line for each mistake.
 #[pyfunction]
 pub(crate) fn read_settings(manifest: &str) -> PyResult<String> {

@@ -52,7 +52,11 @@ def test_only_settings_that_nothing_reads_get_a_warning(tmp_path, monkeypatch, b
 
 def test_all_settings_of_a_stage_are_known():
     parameters = inspect.signature(Server.append_worker).parameters
-    assert parameters.keys() - settings.STAGE_SETTINGS.split() == {"self", "worker", "name"}
+    known = set(settings.stage_settings())
+    assert parameters.keys() - known == {"self", "worker", "name"}, (
+        "add a row to crates/manifest/src/stage/table.rs, or list a setting of routes in _hints/settings.py"
+    )
+    assert known - parameters.keys() == set(), "add the parameter to `append_worker` in server.py"
 
 
 def test_a_script_warns_once(tmp_path):

@@ -26,6 +26,7 @@ __all__ = [
     "read_settings",
     "conda_hint",
     "argument_hint",
+    "worker_keys",
     "serve",
 ]
 
@@ -188,6 +189,9 @@ def conda_hint(error: str) -> str | None:
 
 def argument_hint(name: str) -> str | None:
     """Returns the setting to use instead of an unknown argument, if users often guess its name."""
+
+def worker_keys() -> list[str]:
+    """Returns the keys of a stage with a worker in a manifest."""
 
 def parse_time(text: str, whole: bool = True) -> float:
     """Parses a time with a unit, and returns seconds. `whole`: whether it must be whole milliseconds.

@@ -27,6 +27,14 @@ pub static ALL: LazyLock<Vec<Setting>> = LazyLock::new(|| {
     groups.into_iter().flatten().collect()
 });
 
+/// Returns the keys that a stage with a worker accepts.
+pub fn worker_keys() -> Vec<&'static str> {
+    ALL.iter()
+        .filter(|setting| setting.name() != "engine" && setting.requires != Some("engine"))
+        .map(Setting::name)
+        .collect()
+}
+
 /// The program of a stage, and how it gets requests. `describe` has its own columns for these.
 fn basics() -> Vec<Setting> {
     let texts = json!({"$ref": "#/$defs/texts"});

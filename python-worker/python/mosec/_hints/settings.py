@@ -6,12 +6,17 @@ import inspect
 import sys
 from collections.abc import Iterator
 
-#: The settings of `append_worker`, except for `name`, which many classes have as a label.
-STAGE_SETTINGS = (
-    "affinity anti_affinity args attempts batching calls cpus delivery env gpu_memory gpus jobs max_batch_size "
-    "max_concurrency max_memory max_replicas max_requests max_wait max_wait_time memory methods model_files models "
-    "node_selector num preload protocol public replicas route spread start_method start_timeout target_load timeout"
-)
+from mosec import _native
+
+# Parameters of `append_worker` that are not keys of a stage in manifests.
+_NAMES_OF_MOSEC = {"max_wait_time", "num", "route", "start_method"}
+_SETTINGS_OF_ROUTES = {"jobs", "methods", "models", "protocol", "public"}
+
+
+def stage_settings() -> list[str]:
+    """Returns the settings of `append_worker`, except for `name`, which many classes have as a label."""
+    keys = set(_native.worker_keys()) - {"name", "worker"}
+    return sorted(keys | _NAMES_OF_MOSEC | _SETTINGS_OF_ROUTES)
 
 
 def unused(worker: type) -> dict[str, str]:
@@ -20,7 +25,7 @@ def unused(worker: type) -> dict[str, str]:
     values = {name: value for base in reversed(own) for name, value in vars(base).items()}
     found = {
         name: f"pass `{name}=` to `append_worker`, or use the manifest"
-        for name in STAGE_SETTINGS.split()
+        for name in stage_settings()
         if isinstance(values.get(name), int | float | str | list | tuple | dict) and values[name]
     }
     if hasattr(values.get("cost"), "__get__") and getattr(worker, "max_batch_cost", None) is None:
