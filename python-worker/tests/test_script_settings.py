@@ -42,15 +42,14 @@ def test_each_key_of_a_stage_or_route_is_a_parameter() -> None:
     of_mosec = {"num", "max_wait_time", "start_method", "route"}
     assert parameters(Server.append_route) == of_routes
     of_routes.remove("timeout")  # in the other methods, it is that of the stage
-    assert parameters(Runtime) - of_mosec == parameters(Server.append_worker) - of_mosec - of_routes == of_workers
-    assert parameters(Server.append_engine) - of_mosec - of_routes - {"command"} == of_engines - {
-        "engine",
-        "args",
-        "calls",
-        "preload",
-    }
+    advice = "add the parameter in server.py and the field to its dataclass, and run `make reference`"
+    assert parameters(Runtime) - of_mosec == of_workers, advice
+    assert parameters(Server.append_worker) - of_mosec - of_routes == of_workers, advice
+    of_engines -= {"engine", "args", "calls", "preload"}
+    assert parameters(Server.append_engine) - of_mosec - of_routes - {"command"} == of_engines, advice
     from_other_stages = {"name", "anti_affinity", "calls"}
-    assert {*OF_STAGES, *OF_WORKERS, *OF_ENGINES, *from_other_stages} == set(stage["properties"])
+    with_values = {*OF_STAGES, *OF_WORKERS, *OF_ENGINES, *from_other_stages}
+    assert with_values == set(stage["properties"]), "give each key values in random_settings.py"
 
 
 def test_each_other_key_is_a_parameter_or_has_a_type() -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import random_settings
 from configured_service import Concurrent, Events, Parts, Plain, Steps, Surroundings
 from kit import TIMEOUT, Program
 
@@ -94,7 +95,7 @@ def test_resources_and_variables_are_part_of_the_specification(server: Server) -
     assert (engine["name"], engine["env"]) == ("llm", [{"C": "d"}])
 
 
-# Values other than the defaults, for each setting that has an effect on the specification.
+# Values other than the defaults. A setting that is missing here gets its values from random_settings.py.
 SHARED = {"num": 2, "env": {"A": "b"}, "timeout": 7, "max_concurrency": 2, "name": "b", "gpus": 2, "gpu_memory": 1}
 SHARED |= {"cpus": 1, "memory": 1, "model_files": "a/b"}
 SHARED |= {"replicas": 2, "max_replicas": 4, "target_load": "50%", "attempts": 1, "delivery": "at_most_once"}
@@ -106,6 +107,7 @@ OF_WORKERS |= {"affinity": "header:x-tenant"}
 OF_ENGINES = {"command": "b {port}", "strip": "/v1", "health": "/b", "start_timeout": 7, "affinity": "prompt"}
 OF_ENGINES |= {"delivery": "retry", "strict_health": True, "trust_forwarded": True, "redirect_root": False}
 OF_ENGINES |= {"include_usage": True, "sticky_responses": True, "sessions": "cookie"}
+RANDOM_VALUES = random_settings.OF_STAGES | random_settings.OF_WORKERS | random_settings.OF_ENGINES
 
 
 @pytest.mark.parametrize(
@@ -124,10 +126,17 @@ def test_every_setting_reaches_the_specification(settings: Any, append: Any, bas
 
     parameters = inspect.signature(append).parameters
     defaults = {field.name: field.default for field in dataclasses.fields(settings)}
-    assert set(parameters) - {"self", "route", "methods", "public", "models", "jobs", "protocol"} == set(defaults)
+    of_stage = set(parameters) - {"self", "route", "methods", "public", "models", "jobs", "protocol"}
+    assert of_stage == set(defaults), f"`{append.__name__}` and the dataclass `{settings.__name__}` need the same names"
     assert [name for name, value in defaults.items() if value not in (parameters[name].default, MISSING)] == []
-    assert set(defaults) - {"start_method"} == set(values), "each setting needs a value in this file"
-    assert [name for name, value in values.items() if spec(**{name: value}) == spec()] == []
+    names = set(defaults) - {"start_method"}
+    assert set(values) <= names
+    for name in sorted(names):
+        candidates = [values[name]] if name in values else RANDOM_VALUES.get(name)
+        assert candidates, f"give `{name}` values in random_settings.py"
+        assert any(spec(**{name: value}) != spec() for value in candidates), (
+            f"`{name}` does not reach the specification"
+        )
 
 
 class Positional(Surroundings):
