@@ -1,4 +1,8 @@
 //! Distinguishes a failing affinity key, such as a tenant whose model cannot load, from a failing replica (ADR 89). Pure.
+//!
+//! The failures of a key do not count against a replica that still succeeds with other keys, and a restart needs evidence from several
+//! keys or from other nodes. A trial takes a request of any key, or a quiet tenant would get nothing but trials. A node that waits for a
+//! trial attracts the next request by overstating its number of replicas.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,7 @@
 //! Decides whether a stage is so busy that it needs its replicas on [probation](super::probation). Pure.
+//!
+//! It does while requests wait long, expire in the queues or fill them. The leader adds up these queues for the agents. A lack of room
+//! is no overload by itself, because clients that wait for each answer keep any number of replicas busy.
 
 use std::time::Duration;
 

@@ -5,6 +5,9 @@
 //!
 //! Upstreams may prefer a failing node, so waiting for the regular heartbeat could fail all requests for a second. A node therefore
 //! reports at once if its offer changes. For a short time after its last replica has begun to fail, it repeats the report.
+//!
+//! If a trial waits while other nodes succeed, the pool asks its upstreams for one batch, because they may prefer another node. The end
+//! of a rest is no such request, or a broken replica could get all rare requests.
 
 use std::mem::take;
 use std::time::Duration;

@@ -14,6 +14,7 @@ use super::{Outliers, TRIAL_GAP};
 
 /// Slow replicas rest while the fast ones would be less busy than this. With random arrivals and times, a request then
 /// waits for fewer than four batches on average, which is the difference from which a replica is slow.
+/// The utilization stands in for the wait, because an agent cannot see the queues of its upstreams.
 const MAX_UTILIZATION: f64 = 0.8;
 
 /// The result of [`Outliers::review`] for one replica.

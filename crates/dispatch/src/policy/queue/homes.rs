@@ -1,6 +1,13 @@
 //! Hot path. Lets the requests of workers with `affinity` wait for one node or replica, their *home* (ADR 89). Pure.
 //!
 //! Each home has its own lanes, so no choice searches the requests of another. Any taker may have a request without a home.
+//!
+//! - The home is the first candidate in the rendezvous order. A busy affinity key gets the least loaded of the first few, whose number
+//!   grows with its share of the recent arrivals.
+//! - A node or replica without work takes the requests of a home that has started nothing for some time, one key in each batch.
+//! - Requests that have merely waited this long move only to a taker that has had none of its own for even longer. Otherwise, an overload
+//!   moves them all, and the resulting loads keep the queues long after it has ended.
+//! - Retries, and the requests of a home that closes, go anywhere.
 
 use std::collections::{HashMap, VecDeque};
 

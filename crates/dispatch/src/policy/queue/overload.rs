@@ -2,6 +2,13 @@
 //!
 //! A request is lost if its deadline passes or its client leaves. No setting says how long clients wait, so all times are
 //! multiples of their *patience*: the greatest age of a recently lost request.
+//!
+//! - Requests report back if they end late, because a stage that cancels work may lose none in its queue.
+//! - Clients also stop streams on purpose. If the requests that are passed over then keep waiting, such streams stop counting for a while.
+//! - The newest request going first would sustain itself with clients that wait for each answer: it starves some, which then look like
+//!   an overload. The queue therefore tries the usual order from time to time, unless it loses more requests than it starts.
+//! - Such a *trial* ends as soon as a request starts at an age that was too late before. By the time of its loss, all replicas would be
+//!   running such requests.
 
 use std::time::Duration;
 

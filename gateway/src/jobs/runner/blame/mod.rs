@@ -8,9 +8,13 @@
 //! 3. If no later success comes, [`wait`] decides which suspects are *overdue*, and run without one. Until then, a *probe* repeats
 //!    one suspect from time to time to notice the repair. Its failure does not count.
 //! 4. If an error can hit all requests of a replica, the next repeats run beside fewer jobs, and finally alone. After the death of
-//!    an engine, they also wait until a job has succeeded, or the engine has had time to restart.
+//!    an engine, they also wait until a job has succeeded, or the engine has had time to restart. The gateway asks the
+//!    agent to check an engine after each 500. A caller marks its own error if one of its calls has failed in such a way.
 //! 5. After many jobs have failed for good without any success, the following ones fail at their first error.
-//! 6. A new revision is a reason to repeat all suspects, because it may be the repair.
+//! 6. A new revision is a reason to repeat all suspects, because it may be the repair. During a rollout, a repeat goes to the oldest
+//!    revision. If it has failed there, it follows the latest success.
+//! 7. After several bad jobs in a row, repeats are marked as *likely bad*, so that healthy replicas do not avoid them. The marks end
+//!    when a job succeeds after two failures.
 
 #[cfg(test)]
 mod tests;

@@ -3,7 +3,8 @@
 //! A file of bad lines looks like a broken service, so the wait has a limit. It grows with the number of suspects, and is longer
 //! if the route has worked before. At the limit, all suspects are overdue, unless the service counts as *broken*. It does if the
 //! requests of clients fail too, or if work that has succeeded now fails more often in a row than its bad inputs explain. Then only
-//! one suspect becomes overdue at a time, with growing pauses, so that a long outage costs few jobs.
+//! one suspect becomes overdue at a time, with growing pauses, so that a long outage costs few jobs. If only failed jobs suggest the
+//! outage, they hold a bulk batch once and for a limited time, because good lines may follow a block of bad ones.
 
 use std::time::Duration;
 
