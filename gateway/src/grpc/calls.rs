@@ -110,9 +110,10 @@ impl GrpcCall<'_> {
             .map(Bytes::len)
             .sum();
         let form = compute(typed * TYPED_COST, move || Ok(BinaryForm::new(message)?)).await?;
-        let reserved = match form.size as u64 <= admitted.route.pipeline.max_request_bytes {
-            true => shared.body_memory.grow(&mut permit, size + form.size).await,
-            false => Err(ErrorCode::BodyTooLarge),
+        let reserved = if form.size as u64 <= admitted.route.pipeline.max_request_bytes {
+            shared.body_memory.grow(&mut permit, size + form.size).await
+        } else {
+            Err(ErrorCode::BodyTooLarge)
         };
         if let Err(code) = reserved {
             let Admitted { route, id } = admitted;

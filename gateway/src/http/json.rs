@@ -23,9 +23,12 @@ pub(crate) fn to_standard(json: &[u8]) -> Cow<'_, [u8]> {
     {
         return result;
     }
-    while let Some(distance) = json.get(at..).and_then(|rest| match is_text {
-        true => memchr2(b'"', b'\\', rest),
-        false => memchr3(b'"', b'N', b'I', rest),
+    while let Some(distance) = json.get(at..).and_then(|rest| {
+        if is_text {
+            memchr2(b'"', b'\\', rest)
+        } else {
+            memchr3(b'"', b'N', b'I', rest)
+        }
     }) {
         at += distance;
         if let Some(word) = SPECIAL_NUMBERS.iter().find(|word| json[at..].starts_with(word)) {

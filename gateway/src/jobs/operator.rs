@@ -33,9 +33,10 @@ pub(crate) async fn serve_operators(shared: Arc<Shared>, control: ControlClient)
 
 async fn run(store: &JobStore, task: &proto::JobTask) -> anyhow::Result<proto::JobsResponse> {
     let (operation, access) = parse(task)?;
-    let mut answer = match store.exists() {
-        true => store.get().await?.operate(&operation, &access).await?,
-        false => Answer::default(),
+    let mut answer = if store.exists() {
+        store.get().await?.operate(&operation, &access).await?
+    } else {
+        Answer::default()
     };
     answer.max_bytes = answer.bytes.and(Some(store.max_bytes));
     if answer.changed > 0 {

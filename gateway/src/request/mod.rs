@@ -72,9 +72,10 @@ pub(crate) async fn run(shared: &Arc<Shared>, admitted: Admitted, request: &mut 
     let Admitted { route, id } = admitted;
     let is_engine = route.is_engine();
     let is_head = request.head.method == Method::HEAD;
-    let resender = match route.has_at_most_once_stage() && request.sender.job.is_none() {
-        true => Resender::of(&request.head.headers),
-        false => None,
+    let resender = if route.has_at_most_once_stage() && request.sender.job.is_none() {
+        Resender::of(&request.head.headers)
+    } else {
+        None
     };
     let has_tensors = route.has_tensors;
     let mut meter = None;

@@ -176,9 +176,10 @@ impl Route {
     /// Counts the result of a request for the rollout of its revision. The latency of a stream is the time to
     /// its first part.
     pub(crate) fn record_result(&self, code: ErrorCode, latency: Duration) {
-        match self.is_for_other_revision {
-            true => self.metrics.traffic.record_outside_rollout(code),
-            false => self.metrics.traffic.record(&self.pipeline, code, latency),
+        if self.is_for_other_revision {
+            self.metrics.traffic.record_outside_rollout(code)
+        } else {
+            self.metrics.traffic.record(&self.pipeline, code, latency)
         }
     }
 

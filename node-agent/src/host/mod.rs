@@ -27,9 +27,10 @@ pub fn capacity() -> Capacity {
 
 /// Returns the memory of this machine, or the limit of this process's cgroups if that is lower. Zero if it cannot be read.
 pub fn memory_bytes() -> usize {
-    match is_portable() {
-        true => host::physical_bytes(),
-        false => read_memory_bytes(Path::new("/")),
+    if is_portable() {
+        host::physical_bytes()
+    } else {
+        read_memory_bytes(Path::new("/"))
     }
 }
 

@@ -30,9 +30,10 @@ impl Schedule {
         let has_new_load = !active.is_subset(&self.active);
         let is_due = has_new_load || self.steps_left == 0;
         self.active = active;
-        self.steps_left = match has_new_load {
-            true => 0,
-            false => self.steps_left.checked_sub(1).unwrap_or(USUAL_STEPS - 1),
+        self.steps_left = if has_new_load {
+            0
+        } else {
+            self.steps_left.checked_sub(1).unwrap_or(USUAL_STEPS - 1)
         };
         is_due
     }

@@ -55,9 +55,10 @@ impl LineSplitter {
             };
             if self.has_carriage_return && !(text.is_empty() && end.is_some()) {
                 self.has_carriage_return = false;
-                match self.keeps_returns && self.cut_bytes == 0 {
-                    true => self.append(b"\r"),
-                    false => self.reset(),
+                if self.keeps_returns && self.cut_bytes == 0 {
+                    self.append(b"\r")
+                } else {
+                    self.reset()
                 }
             }
             self.append(text);

@@ -110,7 +110,7 @@ impl Pool {
             }
             queued.collected = Some(waited);
             total += waited;
-            size = size + 1;
+            size += 1;
             longest = longest.max(waited);
         }
         if size > 0 {

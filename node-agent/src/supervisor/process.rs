@@ -475,9 +475,12 @@ fn runner_command(replica: &Replica, inputs: &Inputs, socket: OwnedFd) -> Comman
             command.env(READABLE_LOGS, "1");
         }
     }
-    let key = |name: &str| match uses_node_python && (name == "PATH" || name.starts_with("PYTHON")) {
-        true => format!("{FOR_ENGINE}{name}"),
-        false => name.to_owned(),
+    let key = |name: &str| {
+        if uses_node_python && (name == "PATH" || name.starts_with("PYTHON")) {
+            format!("{FOR_ENGINE}{name}")
+        } else {
+            name.to_owned()
+        }
     };
     if let Some(bin) = &code.bin {
         command.env(key("PATH"), path_starting_with(bin));
@@ -553,16 +556,12 @@ fn try_limit_memory(pid: u32, bytes: u64) -> Option<MemoryLimit> {
     const EFFECT: &str = "workers that exceed the `memory` of their stage are reported";
     static LOG_ONCE: Once = Once::new();
     let log_error = |error: std::io::Error| {
-        LOG_ONCE.call_once(|| match mosec_os::is_portable() {
-            // `mosectl up` shows only warnings.
-            true => tracing::warn!(
-                "the memory of workers is not limited, because memory limits are unavailable on macOS; {EFFECT}"
-            ),
-            false => tracing::info!(
-                %error,
-                "the memory of workers is not limited, because this agent cannot create cgroups; {EFFECT}"
-            ),
-        });
+        LOG_ONCE.call_once(|| if mosec_os::is_portable() { tracing::warn!(
+            "the memory of workers is not limited, because memory limits are unavailable on macOS; {EFFECT}"
+        ) } else { tracing::info!(
+            %error,
+            "the memory of workers is not limited, because this agent cannot create cgroups; {EFFECT}"
+        ) });
     };
     limit_memory(pid, bytes).map_err(log_error).ok()
 }

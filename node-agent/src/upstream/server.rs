@@ -131,9 +131,10 @@ pub async fn serve_link(
                         );
                     }
                 }
-                let pool = match is_draining && outdated.is_cancelled() {
-                    true => Err(ErrorCode::UnknownStage),
-                    false => find_pool(&agent, &mut batch),
+                let pool = if is_draining && outdated.is_cancelled() {
+                    Err(ErrorCode::UnknownStage)
+                } else {
+                    find_pool(&agent, &mut batch)
                 };
                 let link_time = round_trip.time() + receiver.transfer_time();
                 handle_batch(pool, batch, missing, is_allowed, link_time, &batches, &sender);

@@ -30,9 +30,10 @@ impl OverloadLog {
 
 #[cold]
 pub(super) fn write(config: &StageConfig) {
-    let subject = match config.waits_for_other_stages {
-        true => "stage, or one that it waits for,",
-        false => "stage",
+    let subject = if config.waits_for_other_stages {
+        "stage, or one that it waits for,"
+    } else {
+        "stage"
     };
     tracing::warn!(
         pipeline = %config.pipeline,

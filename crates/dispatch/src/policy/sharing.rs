@@ -62,9 +62,10 @@ impl Sharing {
     }
 
     pub fn record_end(&mut self, has_jobs: bool, time: Duration, now: Instant) {
-        let (same, other, memory) = match has_jobs {
-            true => (&mut self.with_jobs, &mut self.without_jobs, CLIENT_MEMORY),
-            false => (&mut self.without_jobs, &mut self.with_jobs, JOB_MEMORY),
+        let (same, other, memory) = if has_jobs {
+            (&mut self.with_jobs, &mut self.without_jobs, CLIENT_MEMORY)
+        } else {
+            (&mut self.without_jobs, &mut self.with_jobs, JOB_MEMORY)
         };
         *same = Some(Last {
             time,
@@ -100,9 +101,10 @@ impl Sharing {
             // Clients, or the jobs that they have displaced, would otherwise start just before the next jobs arrive.
             Some((_, jobs)) if waiting.clients + waiting.jobs < batch_size => {
                 let due = jobs.end + (jobs.time / 4).min(MAX_WAIT);
-                match now < due {
-                    true => NextBatch::WaitUntil(due),
-                    false => NextBatch::Take(batch_size),
+                if now < due {
+                    NextBatch::WaitUntil(due)
+                } else {
+                    NextBatch::Take(batch_size)
                 }
             }
             _ => NextBatch::Take(batch_size),

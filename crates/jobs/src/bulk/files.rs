@@ -35,9 +35,10 @@ pub struct Page {
 impl Page {
     /// Returns the end of a query, in which `$2` is [`Self::cursor`] and `$3` the limit.
     pub(super) fn clause(&self) -> String {
-        match self.is_ascending {
-            true => format!("AND id > $2 AND id < '{BEFORE_JOBS}' ORDER BY id LIMIT $3"),
-            false => "AND id < $2 ORDER BY id DESC LIMIT $3".into(),
+        if self.is_ascending {
+            format!("AND id > $2 AND id < '{BEFORE_JOBS}' ORDER BY id LIMIT $3")
+        } else {
+            "AND id < $2 ORDER BY id DESC LIMIT $3".into()
         }
     }
 

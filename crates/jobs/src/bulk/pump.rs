@@ -207,12 +207,11 @@ impl Pump {
             return Ok(BulkProgress::None);
         }
         lines::delete(&mut tx, &batch.id, batch.written + count - 1).await?;
-        match batch.unfed() == 0 && batch.written + count == batch.fed {
-            true => {
-                tx.write_counters().await?;
-                batches::finish(tx, batch).await?;
-            }
-            false => tx.commit().await?,
+        if batch.unfed() == 0 && batch.written + count == batch.fed {
+            tx.write_counters().await?;
+            batches::finish(tx, batch).await?;
+        } else {
+            tx.commit().await?
         }
         Ok(if is_large {
             BulkProgress::HasMore

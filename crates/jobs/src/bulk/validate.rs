@@ -126,9 +126,10 @@ impl Store {
 
     async fn end_validation(&self, batch: &BulkBatch, routes: &Routes, problems: Vec<Problem>) -> Result<()> {
         let mut tx = self.db().write().await?;
-        let (change, values) = match problems.is_empty() {
-            true => ("started = $2", params![&batch.id, tx.now(), encode(routes)]),
-            false => (
+        let (change, values) = if problems.is_empty() {
+            ("started = $2", params![&batch.id, tx.now(), encode(routes)])
+        } else {
+            (
                 "stopped = $2, ending = $4",
                 params![
                     &batch.id,
@@ -136,7 +137,7 @@ impl Store {
                     encode(routes),
                     encode(&Ending::Failed(problems))
                 ],
-            ),
+            )
         };
         tx.query(
             &format!("UPDATE mosec_batches SET routes = $3, {change} WHERE id = $1 AND {IS_VALIDATING}"),

@@ -35,9 +35,10 @@ pub(super) async fn group_errors(
     let is_deleted =
         batch.finished.is_some() && store.file(batch.files()[1].0, &batch.owner).await?.is_none();
     let kept = routes.kept_errors.iter();
-    let mut groups = match is_deleted {
-        true => Vec::from_iter(kept.map(|(error, count, example)| group(error.clone(), *count, example))),
-        false => read_groups(store, batch, MAX_GROUPS).await?,
+    let mut groups = if is_deleted {
+        Vec::from_iter(kept.map(|(error, count, example)| group(error.clone(), *count, example)))
+    } else {
+        read_groups(store, batch, MAX_GROUPS).await?
     };
     let rest = batch
         .failed

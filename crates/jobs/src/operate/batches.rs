@@ -35,9 +35,10 @@ pub(super) async fn run(store: &Store, selection: &Selection<'_>) -> Result<Answ
         if selection.action == Action::Errors {
             answer.errors.extend(group_errors(store, listed, &item).await?);
         }
-        match selection.action.is_change() {
-            true => change(store, selection, listed, &mut answer).await?,
-            false => answer.items.push(item),
+        if selection.action.is_change() {
+            change(store, selection, listed, &mut answer).await?
+        } else {
+            answer.items.push(item)
         }
         left -= 1;
         if left == 0 {

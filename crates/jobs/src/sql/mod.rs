@@ -137,9 +137,10 @@ impl Db {
             #[cfg(test)]
             audit::record(sql, &params);
             let read = async {
-                let _large = match self.is_large(bytes) {
-                    true => self.large_readers.acquire().await.ok(),
-                    false => None,
+                let _large = if self.is_large(bytes) {
+                    self.large_readers.acquire().await.ok()
+                } else {
+                    None
                 };
                 let _permit = self.readers.acquire().await.map_err(Error::unavailable)?;
                 let mut connection = self.idle_readers.lock().pop().unwrap_or_default();

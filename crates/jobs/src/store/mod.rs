@@ -261,9 +261,10 @@ impl Store {
         let stopped = || Error::unavailable("the gateway is stopping");
         let (reply, answer) = oneshot::channel();
         let write = write(reply);
-        let writer = match self.db().is_large(write.body().len() as u64) {
-            true => &self.large_writes,
-            false => &self.writes,
+        let writer = if self.db().is_large(write.body().len() as u64) {
+            &self.large_writes
+        } else {
+            &self.writes
         };
         writer.send(write).await.map_err(|_| stopped())?;
         answer.await.map_err(|_| stopped())?

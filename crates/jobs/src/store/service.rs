@@ -53,9 +53,10 @@ impl Store {
             // The keeper logs outages.
             if self.db().path().is_none() {
                 let state = self.renew_and_probe(&service()).await;
-                match state.is_some() && state == before {
-                    true => self.db().activity.lock().record_calm(),
-                    false => self.db().activity.lock().record_work(),
+                if state.is_some() && state == before {
+                    self.db().activity.lock().record_calm()
+                } else {
+                    self.db().activity.lock().record_work()
                 }
                 before = state;
             } else if let Ok(tx) = self.db().write().await {

@@ -73,12 +73,12 @@ pub(crate) async fn record(tx: &mut Tx, tries: &[&(Webhook, bool)]) -> Result<()
         .iter()
         .filter(|(it, _)| stored.get(&it.job) == Some(&it.created))
     {
-        let list = match *is_delivered || webhook.created <= tx.now() - millis(GIVE_UP_AFTER) {
-            true => &mut done,
-            // Doubles from 1 s to about 4 minutes.
-            false => postponed
+        let list = if *is_delivered || webhook.created <= tx.now() - millis(GIVE_UP_AFTER) {
+            &mut done
+        } else {
+            postponed
                 .entry(tx.now() + (500_i64 << webhook.tries.min(9)))
-                .or_default(),
+                .or_default()
         };
         list.push(SqlValue::from(&webhook.job));
     }

@@ -92,10 +92,8 @@ impl<'a> Attempt<'a> {
     }
 
     fn keep_others(mut self) -> Vec<Placement> {
-        let (first, deployment) = (
-            self.planner.plan.placements.clone(),
-            self.planner.input.deployment,
-        );
+        let first = self.planner.plan.placements.clone();
+        let deployment = self.planner.input.deployment;
         for (stage, spec) in deployment.stages() {
             for at in self.planner.select_replicas(stage, spec).into_values().flatten() {
                 if !first.contains(at) && self.may_stay(at, spec) {

@@ -26,7 +26,8 @@ pub(crate) fn is_replaced(deployment: &Deployment, at: &Placement) -> bool {
 impl Planner<'_> {
     /// Places the lowest missing number beside the substitutes, if resources are free.
     pub(super) fn close_gap(&mut self, stage: StageIndex, spec: &StageSpec) -> Option<()> {
-        let (input, count) = (self.input, self.input.deployment.replica_count(stage));
+        let input = self.input;
+        let count = self.input.deployment.replica_count(stage);
         let planned = || self.plan.placements.iter().filter(|at| at.stage == stage);
         planned().find(|at| is_substitute(input.deployment, at) && input.ready.contains(at))?;
         // A rollout needs the resources that the stage has given up.

@@ -360,7 +360,8 @@ impl<'a> Planner<'a> {
         replica: ReplicaId,
         placements: &[&'a Placement],
     ) -> Option<ReplicaToPlace<'a>> {
-        let (nodes, ready) = (self.input.nodes, self.input.ready);
+        let nodes = self.input.nodes;
+        let ready = self.input.ready;
         let allowed: Vec<_> = placements
             .iter()
             .filter(|at| self.is_allowed(at, spec))

@@ -23,7 +23,8 @@ pub struct Occupied {
 impl Planner<'_> {
     /// Moves the replicas that would wait for occupied GPUs. Those without another place are recorded as blocked.
     pub(super) fn avoid_occupied_gpus(&mut self) {
-        let (deployment, avoid) = (self.input.deployment, self.input.avoid);
+        let deployment = self.input.deployment;
+        let avoid = self.input.avoid;
         let affected = Vec::from_iter(
             self.plan
                 .placements
@@ -59,7 +60,8 @@ impl Planner<'_> {
     /// Returns whether a replica has yet to start, and shares a GPU with a stopping one.
     fn may_wait(&self, at: &Placement) -> bool {
         self.input.avoid.occupied.get(&at.node).is_some_and(|occupied| {
-            let (node, revision) = (&self.input.nodes[&at.node], self.input.deployment.revision);
+            let node = &self.input.nodes[&at.node];
+            let revision = self.input.deployment.revision;
             // The replicas of other nodes move anyway.
             node.health == NodeHealth::Up
                 && !node.draining

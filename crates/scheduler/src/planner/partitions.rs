@@ -113,15 +113,14 @@ pub(crate) fn stranded<'a>(
 ///
 /// A move can cut off neighbors, which then move too. If that leads back to the current placements without any gain, they stay.
 pub(super) fn plan(input: Input<'_>) -> Plan {
-    let (first, current, partitions) = (
-        plan_for_gateways(input),
-        &input.deployment.placements,
-        &input.avoid.partitions,
-    );
+    let first = plan_for_gateways(input);
+    let current = &input.deployment.placements;
+    let partitions = &input.avoid.partitions;
     if (partitions.is_empty() && partitions.of_each_gateway.is_empty()) || first.placements == *current {
         return first;
     }
-    let (mut deployment, mut best) = (input.deployment.clone(), first.coverage);
+    let mut deployment = input.deployment.clone();
+    let mut best = first.coverage;
     deployment.placements.clone_from(&first.placements);
     for _ in 1..MAX_CYCLE {
         let next = plan_for_gateways(Input {
@@ -134,14 +133,16 @@ pub(super) fn plan(input: Input<'_>) -> Plan {
         if next.placements == deployment.placements {
             break;
         }
-        (deployment.placements, best) = (next.placements, best.min(next.coverage));
+        deployment.placements = next.placements;
+        best = best.min(next.coverage);
     }
     first
 }
 
 /// Plans a revision so that each gateway reaches a replica of its first stages, as far as the nodes have room.
 fn plan_for_gateways(input: Input<'_>) -> Plan {
-    let (plan, deployment) = (plan_linked(input), input.deployment);
+    let plan = plan_linked(input);
+    let deployment = input.deployment;
     let unreached = &input.avoid.partitions.of_each_gateway;
     if unreached.is_empty() {
         return plan;
@@ -188,7 +189,8 @@ fn plan_for_gateways(input: Input<'_>) -> Plan {
 
 /// Plans a revision without stranded replicas, as far as the nodes have room.
 fn plan_linked(input: Input<'_>) -> Plan {
-    let (partitions, deployment) = (&input.avoid.partitions, input.deployment);
+    let partitions = &input.avoid.partitions;
+    let deployment = input.deployment;
     if partitions.is_empty() {
         return plan_stages(input);
     }
@@ -211,11 +213,9 @@ fn plan_linked(input: Input<'_>) -> Plan {
 ///
 /// This includes current replicas that the plan cuts off. Otherwise, it would seem complete, and the next one would undo it.
 fn plan_moving(input: Input<'_>, mover: Mover) -> (Plan, Avoid) {
-    let (partitions, spec, current) = (
-        &input.avoid.partitions,
-        &input.deployment.spec,
-        &input.deployment.placements,
-    );
+    let partitions = &input.avoid.partitions;
+    let spec = &input.deployment.spec;
+    let current = &input.deployment.placements;
     let find = |placements: &[Placement]| {
         let runs = |at: &&Placement| {
             input

@@ -153,12 +153,14 @@ impl Usage {
         let free = cpus.saturating_sub(usage.cpus);
         // A capacity of zero means unknown and unlimited.
         if cpus > 0 && needs.cpus > free {
-            let (wanted, all) = (needs.cpus, cpus);
+            let wanted = needs.cpus;
+            let all = cpus;
             return Err(Shortage::Cpus { wanted, free, all });
         }
         let free = memory.saturating_sub(usage.memory);
         if memory > 0 && needs.memory > free {
-            let (wanted, all) = (needs.memory, memory);
+            let wanted = needs.memory;
+            let all = memory;
             return Err(Shortage::Memory { wanted, free, all });
         }
         let largest = || node.capacity.offered_gpus().map(|(_, gpu)| gpu.memory).max();

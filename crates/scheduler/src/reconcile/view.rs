@@ -111,7 +111,8 @@ impl<'a> RevisionView<'a> {
 
     /// Returns the placements whose workers are ready, and have the links that their requests need.
     pub(super) fn ready_placements(&self) -> impl Iterator<Item = &'a Placement> {
-        let (spec, links) = (&self.deployment.spec, &self.leases.links);
+        let spec = &self.deployment.spec;
+        let links = &self.leases.links;
         let running = Vec::from_iter(self.running_placements());
         let mut unlinked = stranded(spec, running.iter().copied(), Mover::Receiver, |from, to| {
             links.is_open(from, to)

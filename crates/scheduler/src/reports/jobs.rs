@@ -17,7 +17,8 @@ pub struct Stores<'a> {
 impl<'a> Stores<'a> {
     /// Leaves out gateways that cannot use their store, because their numbers are outdated.
     pub(crate) fn new(reports: impl Iterator<Item = (Instant, &'a JobReport)>) -> Self {
-        let (mut newest, mut with_repeats) = (BTreeMap::new(), Vec::new());
+        let mut newest = BTreeMap::new();
+        let mut with_repeats = Vec::new();
         for (at, report) in reports.filter(|(_, it)| it.problem.is_none()) {
             with_repeats.extend(report.backlogs.iter().filter(|it| it.repeating > 0));
             if let Some(id) = report.store.as_deref()
@@ -54,10 +55,8 @@ impl<'a> Stores<'a> {
     fn backlog(&self, pipeline: &PipelineName, route: &RouteSpec) -> Backlog {
         let all = self.newest.values().flat_map(|(_, report)| &report.backlogs);
         let is_own = |it: &&Backlog| it.pipeline == *pipeline && it.is_for(route);
-        let (own, repeats) = (
-            all.filter(is_own),
-            self.with_repeats.iter().copied().filter(is_own),
-        );
+        let own = all.filter(is_own);
+        let repeats = self.with_repeats.iter().copied().filter(is_own);
         let (queued, running) = own.fold((0, 0), |sum, it| (sum.0 + it.queued, sum.1 + it.running));
         Backlog {
             pipeline: pipeline.clone(),
@@ -94,7 +93,9 @@ pub enum JobProblem {
 impl JobProblem {
     /// `gateways`: the name and the report of each running gateway.
     pub(crate) fn find(gateways: &[(&str, Option<&JobReport>)]) -> Option<Self> {
-        let (mut without, mut by_store, mut unusable) = (Vec::new(), BTreeMap::new(), None);
+        let mut without = Vec::new();
+        let mut by_store = BTreeMap::new();
+        let mut unusable = None;
         for &(name, report) in gateways {
             let Some(report) = report else {
                 without.push(name.to_owned());

@@ -70,10 +70,8 @@ impl LinkReports {
             let known = report.failing.get(&node).filter(|it| it.0 == incarnation);
             (node, known.copied().unwrap_or((incarnation, now)))
         };
-        let (failing, has_changed) = (
-            failing.into_iter().map(with_start).collect(),
-            report.linked != linked,
-        );
+        let failing = failing.into_iter().map(with_start).collect();
+        let has_changed = report.linked != linked;
         *report = Report {
             received: now,
             linked,

@@ -38,7 +38,8 @@ fn each_stored_field_is_listed_with_a_format_of_this_build() {
     let found: BTreeSet<_> = found.iter().map(String::as_str).collect();
     let listed: BTreeSet<_> = parse(LISTED).into_iter().map(|(_, field)| field).collect();
     let lines = |fields: BTreeSet<&str>| Vec::from_iter(fields).join("\n");
-    let (lost, added) = (lines(&listed - &found), lines(&found - &listed));
+    let lost = lines(&listed - &found);
+    let added = lines(&found - &listed);
     assert!(
         lost.is_empty(),
         "stored data with these fields no longer opens:\n{lost}"
@@ -80,7 +81,8 @@ fn released_formats_are_unchanged() {
 ///
 /// Deserializes `T` once for each path, and stops at its end. So no valid values are needed, except for keys of maps.
 fn fields_of<T: DeserializeOwned>(name: &str) -> Vec<String> {
-    let (mut fields, mut pending) = (Vec::new(), vec![Vec::new()]);
+    let mut fields = Vec::new();
+    let mut pending = vec![Vec::new()];
     while let Some(path) = pending.pop() {
         let mut found = None;
         let result = T::deserialize(Probe {

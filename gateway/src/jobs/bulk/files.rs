@@ -32,9 +32,10 @@ pub(super) async fn delete(call: &BulkRequest<'_>, id: &str) -> BulkResult {
     if let Err(error) = call.store.keep_errors(id, &call.owner).await {
         tracing::warn!(%error, "cannot keep the errors of a deleted file for `mosectl jobs errors`");
     }
-    match call.store.delete_file(id, &call.owner).await? {
-        true => Ok(respond(&json!({"id": id, "object": "file", "deleted": true}))),
-        false => Err(BulkError::UnknownFile),
+    if call.store.delete_file(id, &call.owner).await? {
+        Ok(respond(&json!({"id": id, "object": "file", "deleted": true})))
+    } else {
+        Err(BulkError::UnknownFile)
     }
 }
 

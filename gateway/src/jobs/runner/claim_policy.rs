@@ -78,9 +78,10 @@ impl RouteCapacity {
 
     /// Returns how many lines may run. They leave a quarter of the connections to single jobs and clients.
     fn max_lines(&self) -> usize {
-        match self.has_connections {
-            true => self.share_in_steps(self.slots - self.slots / 4, 1),
-            false => usize::MAX,
+        if self.has_connections {
+            self.share_in_steps(self.slots - self.slots / 4, 1)
+        } else {
+            usize::MAX
         }
     }
 }
@@ -177,9 +178,10 @@ impl ClaimPolicy {
             .min(room.free);
         let singles = held.ready.singles.min(room.free);
         let lines = held.ready.lines.min(room.free - singles).min(free_for_lines);
-        let claim = match held.ended <= room.max_ended {
-            true => (room.free + room.ahead).saturating_sub(held.ready.total()),
-            false => 0,
+        let claim = if held.ended <= room.max_ended {
+            (room.free + room.ahead).saturating_sub(held.ready.total())
+        } else {
+            0
         };
         ClaimPlan {
             start: JobCounts { singles, lines },
@@ -244,9 +246,10 @@ impl ClaimPolicy {
         let ahead = round + self.jobs_during(AHEAD_TIME, round) + for_claims;
         let free = limit.saturating_sub(running);
         ClaimRoom {
-            free: match running > 0 && capacity.queue >= 2 * capacity.batch {
-                true => free.next_multiple_of(capacity.batch),
-                false => capacity.cut_to_batches(free, running),
+            free: if running > 0 && capacity.queue >= 2 * capacity.batch {
+                free.next_multiple_of(capacity.batch)
+            } else {
+                capacity.cut_to_batches(free, running)
             },
             ahead,
             max_ended: limit + ahead,
@@ -274,10 +277,10 @@ impl ClaimPolicy {
 fn room_for_long_jobs(capacity: &RouteCapacity, running: usize) -> ClaimRoom {
     let total = capacity.slots.min(capacity.parallel.unwrap_or(usize::MAX));
     let batch = capacity.batch.min(capacity.queue);
-    let usable = match capacity.is_saturated {
-        true => batch,
-        // A node returns the credit of a slow batch early, so `usable` may not include the running jobs.
-        false => capacity.usable.max(running + capacity.credits * batch),
+    let usable = if capacity.is_saturated {
+        batch
+    } else {
+        capacity.usable.max(running + capacity.credits * batch)
     };
     let limit = capacity.share_of(total).min(usable);
     ClaimRoom {

@@ -123,9 +123,10 @@ impl Runner<'_> {
         let mut has_read_idle_store = false;
         loop {
             let is_idle = self.common.store.is_idle();
-            let result = match is_idle && has_read_idle_store {
-                true => self.apply(&Backlogs::new()).await,
-                false => self.poll().await.inspect_err(|error| self.job_store.log(error)),
+            let result = if is_idle && has_read_idle_store {
+                self.apply(&Backlogs::new()).await
+            } else {
+                self.poll().await.inspect_err(|error| self.job_store.log(error))
             };
             has_read_idle_store = is_idle && result.is_ok();
             self.common

@@ -42,9 +42,10 @@ impl TokenMeter {
             route.engine().is_some_and(|engine| engine.include_usage) && path.ends_with("/completions");
         Ok(Self {
             expects_usage: expects_usage(path),
-            remover: match asks_for_usage {
-                true => Box::pin(body_work::edit(shared, request, include_usage::ask)).await?,
-                false => None,
+            remover: if asks_for_usage {
+                Box::pin(body_work::edit(shared, request, include_usage::ask)).await?
+            } else {
+                None
             },
             revision: route.metrics.clone(),
             counters: shared.metrics.tokens.of(request.sender.key.as_deref(), model),

@@ -27,9 +27,10 @@ impl ListenQueue {
     /// Connects to `path`. Like Linux, fails with `WouldBlock` if the queue may be full.
     pub(super) async fn connect(&self, path: &str) -> io::Result<(UnixStream, ListenTicket)> {
         let mut newest = self.newest.lock().await;
-        let refusal = match self.left.load(Relaxed) < *newest {
-            true => ErrorKind::WouldBlock,
-            false => ErrorKind::ConnectionRefused,
+        let refusal = if self.left.load(Relaxed) < *newest {
+            ErrorKind::WouldBlock
+        } else {
+            ErrorKind::ConnectionRefused
         };
         let stream = UnixStream::connect(path)
             .await

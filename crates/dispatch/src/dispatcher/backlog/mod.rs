@@ -54,9 +54,10 @@ impl UpstreamBacklog {
         Self {
             capacity: config.capacity,
             // One batch is enough, because more wait at the nodes.
-            max_surplus: match config.paces_earlier_stages {
-                true => config.limits.max_requests,
-                false => usize::MAX,
+            max_surplus: if config.paces_earlier_stages {
+                config.limits.max_requests
+            } else {
+                usize::MAX
             },
             ..Self::default()
         }
@@ -273,9 +274,10 @@ impl UpstreamBacklog {
         }
         self.retries.retain(|batch| !batch.is_empty());
         for (giver, request) in std::mem::take(&mut self.lists) {
-            match condition(&request) {
-                true => extracted.push(request),
-                false => self.lists.push_back((giver, request)),
+            if condition(&request) {
+                extracted.push(request)
+            } else {
+                self.lists.push_back((giver, request))
             }
         }
         extracted

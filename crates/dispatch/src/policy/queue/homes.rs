@@ -177,9 +177,12 @@ impl<T: Queued> Queue<T> {
             (starts.own, Some(now))
         };
         let key = self.get(first).request().affinity;
-        self.fill_batch(first, limits, now, &|lane, next| match is_own {
-            true => lane.is_for(taker),
-            false => next.request().affinity == key,
+        self.fill_batch(first, limits, now, &|lane, next| {
+            if is_own {
+                lane.is_for(taker)
+            } else {
+                next.request().affinity == key
+            }
         })
     }
 }

@@ -53,9 +53,10 @@ impl JobShare {
                 batches_since_end: 0,
             });
         }
-        self.overtaken = match leaves_jobs && !has_jobs {
-            true => self.overtaken.saturating_add(1),
-            false => 0,
+        self.overtaken = if leaves_jobs && !has_jobs {
+            self.overtaken.saturating_add(1)
+        } else {
+            0
         };
     }
 }

@@ -307,8 +307,8 @@ impl<T: Queued> Queue<T> {
         while let Some(place) = next {
             if self.record_departure(place, now) {
                 let request = self.get(place).request();
-                count = count + 1;
-                bytes = bytes + request.size();
+                count += 1;
+                bytes += request.size();
                 has_jobs |= request.class.is_job;
             }
             batch.extend(self.remove(place));

@@ -135,7 +135,8 @@ impl<'a> Layout<'a> {
             let count = self.goal.get(usize::from(stage.0));
             count.map_or(0, |&count| count as usize)
         };
-        let (own_replicas, other_replicas) = (replicas(&stage), excluded.iter().map(replicas).sum::<usize>());
+        let own_replicas = replicas(&stage);
+        let other_replicas = excluded.iter().map(replicas).sum::<usize>();
         let share = (nodes * own_replicas).div_ceil((own_replicas + other_replicas).max(1));
         Some(share.min(nodes.saturating_sub(excluded.len())).max(1))
     }

@@ -41,7 +41,8 @@ impl<'a> UpdateRoom<'a> {
         let spec = &rollout.deployment.spec;
         let mut candidates = room::candidates(model, failures, spec.priority);
         candidates.retain(|it| it.rollout.deployment.spec.name != spec.name);
-        let (serving, usage) = (model.serving(&spec.name), lasting_usage(model, Some(&spec.name)));
+        let serving = model.serving(&spec.name);
+        let usage = lasting_usage(model, Some(&spec.name));
         Self {
             model,
             failures,
@@ -74,9 +75,10 @@ impl<'a> UpdateRoom<'a> {
             node.health = NodeHealth::Up;
         }
         let (_, first_step) = self.plan_on(&recovered, &vec![1; minimum.len()], |_| 1);
-        match first_step.unplaced.iter().any(Unplaced::lacks_resources) {
-            true => Fit::InPlace,
-            false => Fit::InSteps,
+        if first_step.unplaced.iter().any(Unplaced::lacks_resources) {
+            Fit::InPlace
+        } else {
+            Fit::InSteps
         }
     }
 
@@ -107,19 +109,19 @@ impl<'a> UpdateRoom<'a> {
     ///
     /// `evicted` and `plan` are the result of [`Self::plan`].
     pub fn displaced(&self, evicted: &[&Candidate<'_>], plan: &Plan) -> Vec<Revision> {
-        let (mut future, mut new) = (self.model.clone(), self.rollout.clone());
+        let mut future = self.model.clone();
+        let mut new = self.rollout.clone();
         let name = &self.rollout.deployment.spec.name;
         future.rollouts.retain(|_, it| it.deployment.spec.name != *name);
         for (deployment, at) in evicted.iter().flat_map(|it| &it.replicas) {
             let other = future.rollouts.entry(deployment.revision);
             other.and_modify(|it| it.deployment.placements.retain(|own| own != *at));
         }
-        (new.deployment.phase, new.deployment.placements) = (Phase::Serving, plan.placements.clone());
+        new.deployment.phase = Phase::Serving;
+        new.deployment.placements = plan.placements.clone();
         future.rollouts.insert(new.deployment.revision, new);
-        let (mut before, mut after) = (
-            StartRoom::new(self.model, self.failures),
-            StartRoom::new(&future, self.failures),
-        );
+        let mut before = StartRoom::new(self.model, self.failures);
+        let mut after = StartRoom::new(&future, self.failures);
         let is_displaced = |it: &&Rollout| {
             let Deployment { spec, phase, .. } = &it.deployment;
             spec.idle_timeout.is_some()
@@ -156,7 +158,9 @@ impl<'a> StartRoom<'a> {
 
     /// Plans one new replica for each stage of a serving revision.
     pub(crate) fn plan(&mut self, rollout: &Rollout) -> Plan {
-        let (model, failures, spec) = (self.model, self.failures, &rollout.deployment.spec);
+        let model = self.model;
+        let failures = self.failures;
+        let spec = &rollout.deployment.spec;
         let (usage, extras) = self.others.entry(spec.priority).or_insert_with(|| {
             let all = room::candidates(model, failures, spec.priority).into_iter();
             let (whole, mut extras): (Vec<_>, Vec<_>) = all.partition(|it| it.surplus.is_none());
@@ -232,7 +236,8 @@ pub(in crate::reconcile) fn planner<'m>(
     size: &[u32],
 ) -> impl Fn(&Usage) -> Plan + use<'m> {
     let mut resized = rollout.clone();
-    (resized.deployment.replicas, resized.deployment.activity) = (size.to_vec(), Activity::Active);
+    resized.deployment.replicas = size.to_vec();
+    resized.deployment.activity = Activity::Active;
     if !rollout.deployment.phase.is_rollout() {
         resized.keep_extra_replicas();
     }

@@ -86,7 +86,8 @@ pub(crate) fn candidates<'a>(
 
 /// Returns the replicas of stages that are above their minimum, starting with the highest numbers.
 fn extra_replicas<'a>(model: &Model, failures: &StartFailures, rollout: &'a Rollout) -> Vec<Candidate<'a>> {
-    let (deployment, mut found) = (&rollout.deployment, Vec::new());
+    let deployment = &rollout.deployment;
+    let mut found = Vec::new();
     for &stage in rollout.auto.keys() {
         let stuck = failures.to_avoid(deployment).stuck;
         let stranded = failures.partitions.stranded(deployment);
@@ -106,10 +107,8 @@ fn extra_replicas<'a>(model: &Model, failures: &StartFailures, rollout: &'a Roll
             };
             // A replica that closes a gap in the numbers is not an extra one.
             let peers = peers.min(deployment.replica_count(stage) as usize);
-            let (revision, count) = (
-                deployment.revision,
-                peers.saturating_sub(rollout.minimum_of(stage) as usize),
-            );
+            let revision = deployment.revision;
+            let count = peers.saturating_sub(rollout.minimum_of(stage) as usize);
             let surplus = Some(Surplus {
                 revision,
                 stage,
@@ -127,7 +126,8 @@ fn extra_replicas<'a>(model: &Model, failures: &StartFailures, rollout: &'a Roll
 
 /// Returns `usage` without the replicas of the candidates.
 pub(crate) fn usage_without(usage: &Usage, candidates: &[&Candidate<'_>]) -> Usage {
-    let (mut usage, mut seen) = (usage.clone(), BTreeSet::new());
+    let mut usage = usage.clone();
+    let mut seen = BTreeSet::new();
     for &(deployment, at) in candidates.iter().flat_map(|it| &it.replicas) {
         if seen.insert((deployment.revision, at)) {
             usage.remove_all(&deployment.spec, std::slice::from_ref(at));
@@ -143,9 +143,11 @@ pub(crate) fn select<'c, 'a, D: Ord + Default>(
     plan: impl Fn(&Usage) -> Plan,
     deficit: impl Fn(&Plan) -> D,
 ) -> (Vec<&'c Candidate<'a>>, Plan) {
-    let (unchanged, mut available) = (plan(usage), Vec::from_iter(candidates));
+    let unchanged = plan(usage);
+    let mut available = Vec::from_iter(candidates);
     while deficit(&unchanged) > D::default() && !available.is_empty() {
-        let (mut selected, mut best) = (available.clone(), plan(&usage_without(usage, &available)));
+        let mut selected = available.clone();
+        let mut best = plan(&usage_without(usage, &available));
         if deficit(&best) >= deficit(&unchanged) {
             break;
         }
@@ -156,7 +158,8 @@ pub(crate) fn select<'c, 'a, D: Ord + Default>(
             let fewer = [&selected[..group.start], &selected[group.end..]].concat();
             let attempt = plan(&usage_without(usage, &fewer));
             if deficit(&attempt) <= deficit(&best) {
-                (selected, best) = (fewer, attempt);
+                selected = fewer;
+                best = attempt;
             } else if group.len() > 1 {
                 let middle = group.start + group.len() / 2;
                 groups.extend([group.start..middle, middle..group.end]);

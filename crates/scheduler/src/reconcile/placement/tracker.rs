@@ -75,7 +75,8 @@ impl PlacementTracker {
                 };
                 let stages =
                     BTreeSet::from_iter(deployment.placements.iter().filter(is_up).map(|at| at.stage));
-                let (spec, phase) = (&deployment.spec, &deployment.phase);
+                let spec = &deployment.spec;
+                let phase = &deployment.phase;
                 let is_down = phase.accepts_requests() && stages.len() < spec.stages.len();
                 (!first.contains(&spec.name), Reverse(spec.priority), !is_down)
             });

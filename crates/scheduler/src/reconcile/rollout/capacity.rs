@@ -108,7 +108,8 @@ impl Update<'_> {
         if !self.is_unpromoted_canary() {
             return None;
         }
-        let (deployment, goal) = (self.deployment(), self.rollout.goal());
+        let deployment = self.deployment();
+        let goal = self.rollout.goal();
         let limit = match self.spec().rollout.canary.as_ref()?.replicas {
             0 => u32::MAX,
             limit => limit,
@@ -140,7 +141,8 @@ impl Update<'_> {
         let serving = self
             .serving
             .filter(|it| self.is_unpromoted_canary() && it.deployment.activity.is_active())?;
-        let (deployment, old_goal) = (self.deployment(), serving.goal());
+        let deployment = self.deployment();
+        let old_goal = serving.goal();
         let for_weight = |replicas: u32| replicas * deployment.weight / 100;
         let current = serving.deployment.replica_counts();
         let lacks_replicas = |(&count, &goal): (&u32, &u32)| count < goal - for_weight(goal);
@@ -248,9 +250,10 @@ impl Update<'_> {
 /// Returns the smallest step that makes progress, limited to `wanted`. If some stages have no ready replica,
 /// only these stages get a replica. Otherwise, every stage gets at most one more.
 fn smallest_step(ready: &[u32], wanted: &[u32], goal: &[u32]) -> Vec<u32> {
-    let smallest = match ready.contains(&0) {
-        true => ready.iter().map(|&count| count.max(1)).collect(),
-        false => share::next_size(ready, goal, 1),
+    let smallest = if ready.contains(&0) {
+        ready.iter().map(|&count| count.max(1)).collect()
+    } else {
+        share::next_size(ready, goal, 1)
     };
     let limited = |(count, &wanted): (u32, &u32)| count.min(wanted);
     smallest.into_iter().zip(wanted).map(limited).collect()

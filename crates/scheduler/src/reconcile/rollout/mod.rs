@@ -64,7 +64,8 @@ impl Progress {
             };
         }
         let ready = view.ready_counts();
-        let (is_healthy, ready) = (ready == rollout.deployment.replica_counts(), ready.iter().sum());
+        let is_healthy = ready == rollout.deployment.replica_counts();
+        let ready = ready.iter().sum();
         let deployment = &rollout.deployment;
         let phase = match &known {
             Some(known) if known.phase.0 == deployment.phase => known.phase.clone(),

@@ -106,9 +106,12 @@ impl Update<'_> {
         if let Some(step) = self.fail_crash_loop().or_else(|| self.take_all_requests()) {
             return Some(step);
         }
-        let find_room = || match self.progress.awaits_room {
-            true => None,
-            false => self.free_capacity().or_else(|| self.fail_without_room()),
+        let find_room = || {
+            if self.progress.awaits_room {
+                None
+            } else {
+                self.free_capacity().or_else(|| self.fail_without_room())
+            }
         };
         let step = match (self.deployment().activity, self.progress.state) {
             (Activity::Active, StepHealth::Healthy(since)) => self.after_healthy_step(self.time_since(since)),
@@ -219,7 +222,8 @@ impl Update<'_> {
 
     /// Compares the same period of both revisions, if it is known and both get requests.
     fn check_deadlines(&self) -> Option<String> {
-        let (new, old) = (self.deployment(), self.serving?.deployment.revision);
+        let new = self.deployment();
+        let old = self.serving?.deployment.revision;
         let recent = if new.weight < 100 {
             self.traffic.counts_in_rollout(old)
         } else {
@@ -331,7 +335,8 @@ impl Update<'_> {
     /// revision replaces at most one, and each stage keeps enough for the requests that the new revision cannot take
     /// yet. At least one replica remains, because the serving revision still receives requests.
     fn remaining_replicas(&self, serving: &Rollout, ready: &[u32]) -> Vec<u32> {
-        let (goal, new_goal) = (serving.goal(), self.rollout.goal());
+        let goal = serving.goal();
+        let new_goal = self.rollout.goal();
         let remaining = |(index, stage): (StageIndex, &StageSpec)| {
             let at = usize::from(index.0);
             let current = serving.deployment.replica_count(index);
@@ -381,7 +386,8 @@ impl Update<'_> {
             Some(_) => since.max(self.progress.phase_start()),
             None => since,
         };
-        let (healthy_for, required) = (self.time_since(since), self.min_healthy_time());
+        let healthy_for = self.time_since(since);
+        let required = self.min_healthy_time();
         if healthy_for < required {
             return Some(WaitReason::Health {
                 healthy_for,

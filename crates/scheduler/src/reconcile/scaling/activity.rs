@@ -23,7 +23,8 @@ pub(super) fn follow_start(
     rollout: &Rollout,
     observed: &Observed,
 ) -> Option<ScalingDecision> {
-    let (view, age) = (cluster.view(rollout), observed.age(cluster.now));
+    let view = cluster.view(rollout);
+    let age = observed.age(cluster.now);
     let spec = &rollout.deployment.spec;
     let awaits_canary = || {
         let canary = cluster
@@ -85,7 +86,8 @@ fn has_other_node(cluster: &Cluster<'_>, rollout: &Rollout, observed: &Observed)
 
 /// Returns whether the next start would use an agent that has joined or restarted since the failure.
 fn has_new_agent(cluster: &Cluster<'_>, rollout: &Rollout, observed: &Observed) -> bool {
-    let (nodes, known) = (&cluster.model.nodes, observed.agents_at_failure.as_ref());
+    let nodes = &cluster.model.nodes;
+    let known = observed.agents_at_failure.as_ref();
     let is_new = |node: &Node| known.is_some_and(|it| it.get(&node.id) != Some(&node.incarnation));
     if !nodes.values().any(is_new) {
         return false;
@@ -101,7 +103,8 @@ pub(super) fn stop(
     observed: &Observed,
     must_stop: bool,
 ) -> Option<ScalingDecision> {
-    let (spec, now) = (&rollout.deployment.spec, cluster.now);
+    let spec = &rollout.deployment.spec;
+    let now = cluster.now;
     let timeout = spec.idle_timeout?;
     let may_stop = || cluster.update_of(rollout).is_none() && !cluster.loads.has_silent_gateway(now);
     let (activity, reason) = match rollout.deployment.activity {

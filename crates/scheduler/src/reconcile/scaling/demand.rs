@@ -17,7 +17,8 @@ pub(super) fn with_held_back(
         first != stage && !spec.is_called(first) && routes.all(|route| route.stages.contains(&stage))
     };
     let firsts = BTreeSet::from_iter(spec.routes.iter().filter_map(|route| route.first()));
-    let (mut load, mut arrivals) = (load_of(stage), 0.0);
+    let mut load = load_of(stage);
+    let mut arrivals = 0.0;
     for first in firsts.into_iter().filter(leads_only_here).map(&load_of) {
         // Without both queues, the first stage may have more arrivals only because it refuses invalid requests.
         if load.queued > 0.0 && first.queued > 0.0 {

@@ -49,9 +49,11 @@ impl<'a> Eviction<'a> {
     ///
     /// `spares_equals`: whether busy pipelines of the same priority keep running.
     pub(super) fn candidates(&self, spares_equals: bool) -> Vec<Candidate<'a>> {
-        let (own, failures) = (&self.waiting.deployment, self.cluster.placements.failures());
+        let own = &self.waiting.deployment;
+        let failures = self.cluster.placements.failures();
         let rank = |it: Candidate<'a>| {
-            let (spec, kind) = (&it.rollout.deployment.spec, self.kind(&it)?);
+            let spec = &it.rollout.deployment.spec;
+            let kind = self.kind(&it)?;
             let is_spared = spares_equals && spec.priority == own.spec.priority && kind >= Kind::Finishing;
             // A start often fails because a download does.
             let lacks_files = failures.nodes.contains_key(&own.revision)
@@ -124,8 +126,10 @@ impl<'a> Eviction<'a> {
 
     /// Returns `None` for a pipeline that cannot give way before it has got resources itself.
     fn kind(&self, candidate: &Candidate<'a>) -> Option<Kind> {
-        let (cluster, rollout) = (self.cluster, candidate.rollout);
-        let (deployment, own) = (&rollout.deployment, &self.waiting.deployment);
+        let cluster = self.cluster;
+        let rollout = candidate.rollout;
+        let deployment = &rollout.deployment;
+        let own = &self.waiting.deployment;
         let is_own = deployment.spec.name == own.spec.name;
         if !is_own && (cluster.is_in_steps(rollout) || deployment.activity == Activity::Starting) {
             let waits = |update: &Rollout| {
@@ -138,7 +142,8 @@ impl<'a> Eviction<'a> {
         }
         let observed = self.observed.get(&deployment.revision)?;
         if candidate.surplus.is_some() {
-            let (view, (_, place)) = (cluster.view(rollout), candidate.replicas[0]);
+            let view = cluster.view(rollout);
+            let (_, place) = candidate.replicas[0];
             let has_other = view
                 .ready_placements()
                 .any(|at| at.stage == place.stage && at.replica != place.replica);

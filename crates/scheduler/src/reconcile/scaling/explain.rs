@@ -14,14 +14,13 @@ impl Scaler {
     /// Explains the activity of a serving revision with `idle_timeout`.
     pub fn explain_activity(&self, model: &Model, rollout: &Rollout, now: Instant) -> Option<String> {
         let deployment = &rollout.deployment;
-        let (timeout, observed) = (
-            deployment.spec.idle_timeout?,
-            self.observed.get(&deployment.revision)?,
-        );
+        let timeout = deployment.spec.idle_timeout?;
+        let observed = self.observed.get(&deployment.revision)?;
         let reason = model
             .last_scaling(rollout)
             .map_or("no reason is recorded", |it| &it.reason);
-        let (open, held) = (observed.requests.open, observed.requests.held);
+        let open = observed.requests.open;
+        let held = observed.requests.held;
         let jobs = observed.requests.queued_jobs;
         let waiting = match jobs {
             0 => format!("held requests: {held}"),
@@ -131,8 +130,10 @@ fn explain_size(
     index: StageIndex,
     stage: &StageSpec,
 ) -> Option<String> {
-    let (size, max) = (observed.stages.get(usize::from(index.0))?, stage.max_replicas?);
-    let (need, current) = (size.need(), rollout.deployment.replica_count(index));
+    let size = observed.stages.get(usize::from(index.0))?;
+    let max = stage.max_replicas?;
+    let need = size.need();
+    let current = rollout.deployment.replica_count(index);
     let limit = match &observed.obstacle {
         _ if need < current && current <= rollout.minimum_of(index) => "; at its minimum".into(),
         _ if need < current => format!("; keeps the highest need of the last {}s", size.stay().as_secs()),

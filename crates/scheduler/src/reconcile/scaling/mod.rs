@@ -158,7 +158,8 @@ impl Scaler {
         } else {
             TAKEOVER_TIME
         };
-        let (round, may_stop) = (&self.round, cluster.now >= self.leads_since + takeover);
+        let round = &self.round;
+        let may_stop = cluster.now >= self.leads_since + takeover;
         let change = self.observed.iter().find_map(|(revision, observed)| {
             let rollout = cluster.model.rollouts.get(revision)?;
             let must_stop = round.reserved.evicted.contains_key(revision);
@@ -181,7 +182,8 @@ impl Scaler {
 
     /// Finds the stopped revisions that a request could not start, beginning with the oldest results.
     fn check_room(&mut self, cluster: &Cluster<'_>) {
-        let (model, failures) = (cluster.model, cluster.placements.failures());
+        let model = cluster.model;
+        let failures = cluster.placements.failures();
         if self.partitions != failures.partitions {
             self.partitions = failures.partitions.clone();
             self.observed.values_mut().for_each(|it| it.lack_of_room.1 = 0);
@@ -206,7 +208,8 @@ impl Scaler {
     }
 
     fn serve_queue(&mut self, cluster: &Cluster<'_>) -> Option<ScalingDecision> {
-        let (queue, known) = (self.round.queue(cluster, &self.observed), &self.round.waiting);
+        let queue = self.round.queue(cluster, &self.observed);
+        let known = &self.round.waiting;
         let is_same = queue.len() == known.len()
             && queue
                 .iter()

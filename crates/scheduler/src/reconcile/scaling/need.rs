@@ -53,7 +53,8 @@ impl Need {
 
     /// Returns the numbers of replicas to plan.
     pub(super) fn size(self, rollout: &Rollout) -> Vec<u32> {
-        let (current, minimum) = (rollout.deployment.replica_counts(), rollout.minimum());
+        let current = rollout.deployment.replica_counts();
+        let minimum = rollout.minimum();
         match self {
             Self::Service if rollout.deployment.activity == Activity::Stopped => minimum,
             Self::Service | Self::Minimum => current,

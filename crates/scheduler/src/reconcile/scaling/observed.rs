@@ -161,7 +161,8 @@ impl Observed {
         stores: &Stores<'_>,
         now: Instant,
     ) {
-        let (revision, mut start_time) = (deployment.revision, Duration::ZERO);
+        let revision = deployment.revision;
+        let mut start_time = Duration::ZERO;
         let load_of = |stage| {
             loads
                 .get(&StageKey { revision, stage })
@@ -169,7 +170,8 @@ impl Observed {
                 .unwrap_or_default()
         };
         for (stage, spec) in deployment.stages() {
-            let (mut load, current) = (load_of(stage), deployment.replica_count(stage));
+            let mut load = load_of(stage);
+            let current = deployment.replica_count(stage);
             if is_fully_used(spec, &load, current) {
                 load = with_held_back(&deployment.spec, stage, load_of);
             }

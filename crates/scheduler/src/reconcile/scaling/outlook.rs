@@ -23,7 +23,8 @@ pub(super) enum Outlook<'a> {
 impl<'a> Outlook<'a> {
     /// `free` is the plan with only the free resources.
     pub(super) fn of(round: &Round, eviction: &Eviction<'a>, need: Need, free: &Plan) -> Self {
-        let (cluster, rollout) = (eviction.cluster, eviction.waiting);
+        let cluster = eviction.cluster;
+        let rollout = eviction.waiting;
         let deficit = need.deficit(rollout, free);
         if deficit == 0 {
             return Self::NoBetter;
@@ -70,7 +71,8 @@ fn is_harm_avoidable<'a>(
 
 /// Returns the replicas that have to give way for the best plan, and this plan.
 fn find_room<'a>(round: &Round, eviction: &Eviction<'a>, need: Need) -> (Vec<Candidate<'a>>, Plan) {
-    let (cluster, rollout) = (eviction.cluster, eviction.waiting);
+    let cluster = eviction.cluster;
+    let rollout = eviction.waiting;
     let spec = &rollout.deployment.spec;
     // Two pipelines that can both serve would otherwise stop each other in turns.
     let spares_equals =
@@ -115,7 +117,8 @@ pub(super) fn spare_free_gpus(
     selected: &[Candidate<'_>],
     plan: Plan,
 ) -> Vec<Placement> {
-    let (cluster, rollout) = (eviction.cluster, eviction.waiting);
+    let cluster = eviction.cluster;
+    let rollout = eviction.waiting;
     let own = &rollout.deployment;
     if selected.is_empty()
         || later

@@ -30,7 +30,8 @@ impl Preparation {
         planned: &[Placement],
     ) -> Option<Unprepared> {
         let deployment = &rollout.deployment;
-        let (spec, revision) = (&deployment.spec, deployment.revision);
+        let spec = &deployment.spec;
+        let revision = deployment.revision;
         let failed = cluster.failed_nodes(revision);
         let stage_nodes = cluster.model.stage_nodes(deployment);
         let limit = match rollout.time_limit() {

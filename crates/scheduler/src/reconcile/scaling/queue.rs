@@ -55,7 +55,8 @@ impl Round {
         observed: &BTreeMap<Revision, Observed>,
     ) -> Vec<(&'a Rollout, Instant)> {
         let waiting = |(revision, rollout): (&Revision, &'a Rollout)| {
-            let (deployment, own) = (&rollout.deployment, observed.get(revision));
+            let deployment = &rollout.deployment;
+            let own = observed.get(revision);
             let is_idle = |it: &Observed| deployment.spec.idle_timeout.is_some() && it.is_idle(cluster.now);
             let waits = match deployment.activity {
                 Activity::Stopped => self.must_start(cluster, rollout, own?),
@@ -137,9 +138,11 @@ impl Round {
         observed: &BTreeMap<Revision, Observed>,
         queue: &[(&Rollout, Instant)],
     ) -> (Self, Option<ScalingDecision>) {
-        let (mut round, mut decision) = (Self::default(), None);
+        let mut round = Self::default();
+        let mut decision = None;
         for (position, &(rollout, since)) in queue.iter().enumerate() {
-            let (revision, now) = (rollout.deployment.revision, cluster.now);
+            let revision = rollout.deployment.revision;
+            let now = cluster.now;
             let reason = "pipelines that are earlier in the queue".into();
             let preparation = self
                 .waiting
@@ -188,7 +191,8 @@ impl Round {
         later: &[(&Rollout, Instant)],
         wait: &mut Wait,
     ) -> Option<ScalingDecision> {
-        let (cluster, rollout) = (eviction.cluster, eviction.waiting);
+        let cluster = eviction.cluster;
+        let rollout = eviction.waiting;
         let deployment = &rollout.deployment;
         if deployment
             .placements
@@ -272,7 +276,8 @@ impl Round {
 
 /// Returns whether the waiting revision stopped long ago, and still has workers.
 fn has_lingering_workers(eviction: &Eviction<'_>) -> bool {
-    let (cluster, revision) = (eviction.cluster, eviction.waiting.deployment.revision);
+    let cluster = eviction.cluster;
+    let revision = eviction.waiting.deployment.revision;
     let is_old = |it: &Observed| it.activity == Activity::Stopped && it.age(cluster.now) >= SLOW_STOP;
     eviction.observed.get(&revision).is_some_and(is_old) && cluster.has_workers(revision)
 }

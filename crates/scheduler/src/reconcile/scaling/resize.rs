@@ -85,7 +85,8 @@ fn drop_unplaced(cluster: &Cluster<'_>, rollout: &Rollout) -> Option<ScalingDeci
                 && !stranded.contains(&(stage, &at.node))
                 && node.is_some_and(|it| it.health != NodeHealth::Down && !it.draining)
         };
-        let (current, minimum) = (deployment.replica_count(stage), rollout.minimum_of(stage));
+        let current = deployment.replica_count(stage);
+        let minimum = rollout.minimum_of(stage);
         let ready = view.ready_placements().filter(has_place).count() as u32;
         // Replicas on drained nodes serve until the minimum is ready elsewhere.
         let is_moving = view

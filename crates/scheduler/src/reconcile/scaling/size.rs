@@ -98,7 +98,8 @@ impl StageSize {
     /// Explains the newest need, such as `12.4 requests/s × 0.17 s = load 2.1, needs 3 at 70%`.
     pub(super) fn explain(&self, stage: &StageSpec) -> String {
         if self.need_of_jobs(stage) >= self.need().max(1) {
-            let (jobs, slots) = (self.lasting_jobs(), stage.slots());
+            let jobs = self.lasting_jobs();
+            let slots = stage.slots();
             return format!(
                 "{jobs} unfinished jobs ÷ {slots} per replica, needs {}",
                 self.need()

@@ -207,8 +207,10 @@ impl Leases {
                 tracing::warn!(%node, %revision, "workers keep failing on this node; it is the last choice for new replicas");
             }
         }
-        (lease.last_heartbeat, lease.granted) = (Some(now), now);
-        (lease.workers, lease.settings) = (workers, AgentSettings::default());
+        lease.last_heartbeat = Some(now);
+        lease.granted = now;
+        lease.workers = workers;
+        lease.settings = AgentSettings::default();
         Ok(has_changed)
     }
 
@@ -355,7 +357,9 @@ impl Leases {
                 .collect::<BTreeSet<_>>()
         });
         let removal = |node: &Node| {
-            let (id, incarnation, is_down) = (&node.id, node.incarnation, node.health == NodeHealth::Down);
+            let id = &node.id;
+            let incarnation = node.incarnation;
+            let is_down = node.health == NodeHealth::Down;
             if model.leaving_nodes.contains(id) {
                 let leave = || Command::Leave {
                     node: id.clone(),
@@ -364,9 +368,10 @@ impl Leases {
                 };
                 return (is_down || !occupied.contains(id)).then(leave);
             }
-            let limit = match model.temporary_nodes.contains(id) {
-                true => FORGET_TEMPORARY_AFTER,
-                false => FORGET_AFTER,
+            let limit = if model.temporary_nodes.contains(id) {
+                FORGET_TEMPORARY_AFTER
+            } else {
+                FORGET_AFTER
             };
             let is_expired = is_down && self.get(node)?.time_since_heartbeat(now) >= limit;
             let forget = || Command::ForgetNode {

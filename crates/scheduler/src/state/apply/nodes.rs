@@ -11,7 +11,8 @@ use crate::state::reply::Refusal;
 pub(super) fn register(model: &mut Model, node: Node) -> Result<Effect, Refusal> {
     match model.nodes.get(&node.id) {
         Some(known) if known.incarnation > node.incarnation => {
-            let (offered, current) = (node.incarnation, known.incarnation);
+            let offered = node.incarnation;
+            let current = known.incarnation;
             return Err(Refusal::StaleIncarnation {
                 node: node.id,
                 offered,

@@ -102,7 +102,8 @@ pub(super) fn roll_back(
     mut start: Start,
 ) -> Result<Effect, Refusal> {
     let target = rollback_target(model, pipeline, to)?;
-    (start.rollback_of, start.keeps_scale) = (Some(target.revision), true);
+    start.rollback_of = Some(target.revision);
+    start.keeps_scale = true;
     deploy(model, target.spec, start)
 }
 

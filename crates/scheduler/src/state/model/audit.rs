@@ -70,7 +70,8 @@ impl Audit {
 
     /// Returns whether this user has taken the same action in the last `millis`.
     pub fn has_recent(&self, now: &Origin, action: &str, millis: u64) -> bool {
-        let (action, since) = (shorten(action.into()), now.at_unix_ms.saturating_sub(millis));
+        let action = shorten(action.into());
+        let since = now.at_unix_ms.saturating_sub(millis);
         self.entries()
             .any(|it| it.origin.at_unix_ms > since && it.origin.by == now.by && it.action == action)
     }

@@ -147,9 +147,10 @@ impl Identities {
         // The owner asks for the same key again if it has lost the response.
         let known = self.get(&old.peer.0).map(|known| &known.certificate);
         let is_repeat = known.is_some_and(|known| known.is_same_as(new) && new.key != old.key);
-        match is_repeat || self.is_newest(old) {
-            true => Ok(()),
-            false => Err(Refusal::KeyReplaced(old.peer.clone())),
+        if is_repeat || self.is_newest(old) {
+            Ok(())
+        } else {
+            Err(Refusal::KeyReplaced(old.peer.clone()))
         }
     }
 
@@ -167,7 +168,8 @@ impl Identities {
         invited_by: Option<String>,
         now_unix_ms: u64,
     ) {
-        let (owner, records) = (certificate.peer.0.to_string(), Arc::make_mut(&mut self.by_owner));
+        let owner = certificate.peer.0.to_string();
+        let records = Arc::make_mut(&mut self.by_owner);
         let previous = records.remove(&owner);
         if previous.is_none() {
             records.retain(|_, known| {

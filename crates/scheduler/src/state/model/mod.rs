@@ -165,11 +165,13 @@ impl Rollout {
 
     /// Returns the number of replicas that each stage has after the rollout, in stage order.
     pub fn goal(&self) -> Vec<u32> {
-        let of_stage = |(index, _)| match self.deployment.activity.has_replicas() {
-            true => self
-                .minimum_of(index)
-                .max(self.auto.get(&index).copied().unwrap_or(0)),
-            false => 0,
+        let of_stage = |(index, _)| {
+            if self.deployment.activity.has_replicas() {
+                self.minimum_of(index)
+                    .max(self.auto.get(&index).copied().unwrap_or(0))
+            } else {
+                0
+            }
         };
         self.deployment.stages().map(of_stage).collect()
     }

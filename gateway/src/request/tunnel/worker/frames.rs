@@ -20,8 +20,8 @@ impl Frames {
         while at < data.len() {
             if self.remaining > 0 {
                 let skipped = self.remaining.min(data.len() - at);
-                at = at + skipped;
-                self.remaining = self.remaining - skipped;
+                at += skipped;
+                self.remaining -= skipped;
             } else if self.is_closed {
                 self.pending.extend(&data[at..]);
                 self.pending.truncate(TRAILER.len() + 3);

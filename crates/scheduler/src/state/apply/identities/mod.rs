@@ -77,7 +77,8 @@ pub(super) fn renew(
     if let Err(refusal) = model.identities.check_renewal(&model.trust, old, &new) {
         if matches!(refusal, Refusal::KeyReplaced(_)) && model.identities.reveals_copy(old) {
             model.identities.mark_copied(&old.peer.0);
-            let (by, action) = (old.peer.0.to_string(), format!("renew {}", old.peer.0));
+            let by = old.peer.0.to_string();
+            let action = format!("renew {}", old.peer.0);
             let reply = Reply::Refused(refusal.clone());
             model
                 .audit
@@ -154,7 +155,8 @@ pub fn member_account(name: &NodeId) -> String {
 /// Takes a step in the replacement of the certificate authority. The last one leaves only one authority.
 pub(super) fn set_authorities(model: &mut Model, authorities: Vec<String>, step: RotationStep) -> Effect {
     let trust = Arc::make_mut(&mut model.trust);
-    (trust.authorities, trust.step) = (authorities, step);
+    trust.authorities = authorities;
+    trust.step = step;
     Effect::Changed
 }
 

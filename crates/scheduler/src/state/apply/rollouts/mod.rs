@@ -87,7 +87,8 @@ pub(super) fn fail(model: &mut Model, revision: Revision, reason: &str) {
     };
     deployment.weight = 0;
     deployment.activity = Activity::Active;
-    let (pipeline, phase) = (deployment.spec.name.clone(), deployment.phase.clone());
+    let pipeline = deployment.spec.name.clone();
+    let phase = deployment.phase.clone();
     record_phase(model, &pipeline, revision, &phase);
     if let Some(serving) = serving_mut(model, &pipeline) {
         serving.deployment.replicas = serving.goal();
@@ -120,7 +121,8 @@ pub(super) fn advance(
     deployment.phase = step.phase;
     deployment.weight = step.weight.min(100);
     deployment.replicas = step.replicas;
-    let (pipeline, phase) = (deployment.spec.name.clone(), deployment.phase.clone());
+    let pipeline = deployment.spec.name.clone();
+    let phase = deployment.phase.clone();
     let remaining_weight = 100 - deployment.weight;
     if let Some(serving) = serving_mut(model, &pipeline) {
         serving.deployment.replicas = step.predecessor;

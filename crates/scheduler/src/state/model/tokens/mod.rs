@@ -415,7 +415,9 @@ fn forget_old_uses(model: &mut Model, id: &str) {
     let Some(token) = token.map(Arc::make_mut) else {
         return;
     };
-    let (mut names, mut others, mut kept) = (BTreeSet::new(), 0, Vec::new());
+    let mut names = BTreeSet::new();
+    let mut others = 0;
+    let mut kept = Vec::new();
     for (peer, key) in std::mem::take(&mut token.used_by).into_iter().rev() {
         let is_latest = names.insert(peer.0.name.clone());
         let is_node = peer.0.role == Role::Agent && model.nodes.contains_key(&peer.0.name);
@@ -450,7 +452,9 @@ fn refusal(id: &str, problem: TokenProblem) -> Refusal {
 
 impl fmt::Display for NewToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (id, role, uses) = (&self.id, &self.role, self.uses);
+        let id = &self.id;
+        let role = &self.role;
+        let uses = self.uses;
         write!(f, "token {id} (role: {role}, ")?;
         if let Some(name) = &self.name {
             write!(f, "name: {name}, ")?;
@@ -461,9 +465,10 @@ impl fmt::Display for NewToken {
         if let Some(pipelines) = &self.pipelines {
             write!(f, "pipelines: {pipelines}, ")?;
         }
-        match self.is_unlimited() {
-            true => write!(f, "uses: unlimited)"),
-            false => write!(f, "uses: {uses})"),
+        if self.is_unlimited() {
+            write!(f, "uses: unlimited)")
+        } else {
+            write!(f, "uses: {uses})")
         }
     }
 }
