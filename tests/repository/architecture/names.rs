@@ -86,8 +86,9 @@ fn quoted_facts(code: &str) -> BTreeSet<&str> {
     let mut words = BTreeSet::new();
     for (start, _) in code.match_indices('@') {
         let before = code[..start].trim_end_matches('(');
-        if before.ends_with(['"', '\'']) || before.ends_with("\\n") {
-            let name = &code[start + 1..];
+        let name = &code[start + 1..];
+        let begins_text = before.ends_with(['"', '\'']) || before.ends_with("\\n");
+        if begins_text && name.starts_with(|it: char| it.is_ascii_lowercase()) {
             let length = name.find(|it: char| !it.is_ascii_lowercase() && it != '-');
             words.insert(&code[start..=start + length.unwrap_or(name.len())]);
         }
@@ -141,6 +142,6 @@ fn declarations_and_quoted_facts_are_recognized() {
     ] {
         assert_eq!(declared_type(line), expected, "{line}");
     }
-    let code = r#"f("@job:a", b"\n@key-name:", rb"\n(@path:") // `@query`"#;
+    let code = r#"f("@job:a", b"\n@key-name:", rb"\n(@path:", '@') // `@query`"#;
     assert_eq!(Vec::from_iter(quoted_facts(code)), ["@job", "@key-name", "@path"]);
 }
