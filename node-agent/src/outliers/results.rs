@@ -12,7 +12,7 @@ use super::attempt::{Access, Attempt, FailureKind, ResultKind};
 use super::quarantine::Quarantine;
 use super::repeat_avoidance::RepeatAvoidance;
 
-/// A key that keeps failing its trials works on other nodes if these have had this many successes, and no failure, in between.
+/// This many successes on other nodes between two trials, without a failure, show that a key works there.
 const CLEAN_RUN: u32 = 16;
 
 impl Outliers {
@@ -27,9 +27,7 @@ impl Outliers {
                         .record_failed_repeat(job, health.failures_in_a_row, now);
                 }
             }
-            ResultKind::Refusal => {
-                self.record_for_probation(replica, &attempt, Some(FailureKind::REFUSAL), now)
-            }
+            ResultKind::Refusal => self.record_refusal(replica, attempt, now),
             ResultKind::Failure(fault) => self.record_failure(replica, attempt, fault, now),
             ResultKind::Success => {
                 self.record_success(replica, attempt, now);
@@ -88,6 +86,18 @@ impl Outliers {
         self.record_for_quarantine(replica, attempt, fault, now);
     }
 
+    fn record_refusal(&mut self, replica: ReplicaId, attempt: Attempt, now: Instant) {
+        self.record_for_probation(replica, &attempt, Some(FailureKind::REFUSAL), now);
+        // It begins no quarantine, but has to end a trial. Otherwise, each request would be the next trial.
+        if self
+            .replicas
+            .get(&replica)
+            .is_some_and(|it| it.quarantine.is_some())
+        {
+            self.record_for_quarantine(replica, attempt, FailureKind::REFUSAL, now);
+        }
+    }
+
     /// Returns true if the failure of a worker with `affinity` is the fault of its key, and not of the replica.
     fn record_failure_of_key(
         &mut self,
@@ -133,8 +143,8 @@ impl Outliers {
         fault: FailureKind,
         now: Instant,
     ) {
-        // `failing_keys` has judged the key of a worker. The trial of an engine ignores affinity within the node, but not between
-        // nodes. Only the only engine of a node therefore gets the same key again.
+        // A quarantine ignores trials that repeat a key. That happens only to the single engine of a node, because a trial ignores
+        // affinity within the node. For workers, `record_failure_of_key` has counted such trials.
         if self.failing_keys.is_some() || self.has_neighbor(replica) {
             attempt.affinity = None;
         }

@@ -2,10 +2,10 @@
 //! best access. Failures follow a fixed, irregular pattern.
 //!
 //! - `stage replicas=N [nodes=N]` creates a stage whose replicas have each served some requests in 5 ms.
-//! - `replica id=N [fails=PERCENT] [time=TIME]` changes a replica.
+//! - `replica id=N [fails=PERCENT] [status=N] [time=TIME]` changes a replica.
 //! - `inputs bad=PERCENT` sets the share of requests that fail on any replica.
-//! - `send requests=N` sends requests, and shows what each replica has got, and its state.
-//! - `repeat job=N replica=N [likely-bad]` offers the repeat of a job to a replica.
+//! - `send requests=N` sends requests, and shows what each replica has got, and its state. `show` sends none.
+//! - `repeat job=N replica=N [likely-bad]` offers the repeat of a job to a replica, even if that is closed.
 
 use super::*;
 use crate::scenario::{self, Arguments, Scenario};
@@ -16,6 +16,8 @@ struct StageScenario {
     stage: Stage,
     /// The percentage of good requests that each replica fails.
     fails: [u32; 4],
+    /// The status of these failures.
+    statuses: [u16; 4],
     bad_inputs: u32,
     draws: u32,
     /// The number of requests when each replica got its last one.
@@ -48,10 +50,12 @@ impl Scenario for StageScenario {
             "replica" => {
                 let id: usize = arguments.required("id");
                 self.fails[id] = arguments.optional("fails").unwrap_or(self.fails[id]);
+                self.statuses[id] = arguments.optional("status").unwrap_or(self.statuses[id]);
                 self.stage.times[id] = arguments.duration("time").unwrap_or(self.stage.times[id]);
             }
             "inputs" => self.bad_inputs = arguments.required("bad"),
             "send" => return self.send(arguments.required("requests")),
+            "show" => return self.send(0),
             "repeat" => return vec![self.repeat(arguments)],
             _ => panic!("unknown command `{name}`"),
         }
@@ -68,6 +72,7 @@ impl StageScenario {
         let mut scenario = Self {
             stage,
             fails: [0; 4],
+            statuses: [500; 4],
             bad_inputs: 0,
             draws: 0,
             last_use: [0; 4],
@@ -132,7 +137,11 @@ impl StageScenario {
             let replica = replica.unwrap();
             assert_ne!(replica.access, Access::Closed, "all replicas are closed");
             served[replica.id.0 as usize] += 1;
-            if self.run_request(replica, FAILURE) {
+            let failure = match self.statuses[replica.id.0 as usize] {
+                429 => ResultKind::Refusal,
+                status => ResultKind::Failure(FailureKind::Status(status)),
+            };
+            if self.run_request(replica, failure) {
                 failed[replica.id.0 as usize] += 1;
             }
         }
