@@ -4,17 +4,21 @@
 //!
 //! 1. A job with a server error is a *suspect*. It stays at this gateway, uses no slot while it waits, and is repeated at once.
 //! 2. Each further repeat waits for a *later success*: that of a job which has started after the suspect's last failure. This shows
-//!    that the service works. The fourth failure is final.
-//! 3. If no later success comes, [`wait`] decides which suspects are *overdue*, and run without one. Until then, a *probe* repeats
-//!    one suspect from time to time to notice the repair. Its failure does not count.
+//!    that the service works. The fourth failure is final, unless a neighbor may have caused it. In a cluster, the fourth run also
+//!    waits until another node can have taken over.
+//! 3. If no later success comes, [`wait`] decides which suspects are *overdue*, and run without one. While no job runs, a *probe*
+//!    repeats one suspect from time to time to notice the repair. Its failure does not count.
 //! 4. If an error can hit all requests of a replica, the next repeats run beside fewer jobs, and finally alone. After the death of
-//!    an engine, they also wait until a job has succeeded, or the engine has had time to restart. The gateway asks the
-//!    agent to check an engine after each 500. A caller marks its own error if one of its calls has failed in such a way.
-//! 5. After many jobs have failed for good without any success, the following ones fail at their first error.
-//! 6. A new revision is a reason to repeat all suspects, because it may be the repair. During a rollout, a repeat goes to the oldest
-//!    revision. If it has failed there, it follows the latest success.
-//! 7. After several bad jobs in a row, repeats are marked as *likely bad*, so that healthy replicas do not avoid them. The marks end
-//!    when a job succeeds after two failures.
+//!    an engine, repeats other than the first one and probes also wait until a job has succeeded, or the engine has been stopped.
+//! 5. After 16 jobs have failed for good without a later success, the following ones fail at their first error. Each success halves
+//!    that count, and a pause or another revision resets it.
+//! 6. A new revision is a reason to repeat all suspects, because it may be the repair.
+//! 7. After three bad jobs, repeats are marked as *likely bad*, so that healthy replicas do not avoid them. The marks end when a job
+//!    succeeds after two failures.
+//! 8. The number of suspects is limited. At the limits, first one bulk file, then all files, and then all jobs stay in the store.
+//!
+//! `runner/retry.rs` finds the [`ErrorScope`] of a response, and `runner/send.rs` chooses the revision for a repeat. In this module,
+//! a *batch* is a bulk file, and a *neighbor* is a request that has run together with a job.
 
 #[cfg(test)]
 mod tests;
@@ -32,7 +36,7 @@ use tokio::time::Instant;
 pub(super) use self::wait::ClientResults;
 use self::wait::{History, Overdue, SuspectWait};
 
-/// Failed runs after which a job is to blame.
+/// Failed runs after which a job is to blame, unless a neighbor may have caused the last one.
 const MAX_FAILURES: u32 = 4;
 /// Limits for the running jobs during a repeat. Each failure that a neighbor may have caused selects the next one.
 const GROUP_SIZES: [usize; 3] = [usize::MAX, 16, 1];
@@ -40,13 +44,15 @@ const PROBE_PAUSE: Duration = Duration::from_secs(1);
 /// Replaces [`PROBE_PAUSE`] if each suspect has had its probe, or if there is only one.
 const LONG_PROBE_PAUSE: Duration = Duration::from_secs(15);
 /// Time in which an agent stops a dead engine: three health checks at intervals of 5 s, and one more interval.
-const ENGINE_RESTART: Duration = Duration::from_secs(20);
+const DEAD_ENGINE_TIME: Duration = Duration::from_secs(20);
 /// Time in which a node whose replicas fail learns from its heartbeats that another can take over.
 const TAKEOVER_TIME: Duration = Duration::from_secs(3);
-/// No line of a batch is claimed while it has this many suspects, in addition to a few rounds of the route.
+/// No line of a batch is claimed while it has this many suspects, in addition to four times the slots of the route.
 const MAX_SUSPECTS: usize = 1000;
 /// A route has room for the suspects of this many batches. Each costs memory, and time in each renewal of the lease.
 const MAX_BATCHES: usize = 5;
+/// Number of remembered batches that have outlasted a wait.
+const MAX_BAD_BATCHES: usize = 5;
 /// After this many jobs have failed for good without a later success, the following ones are not repeated.
 const MAX_FAILED_JOBS_WITHOUT_SUCCESS: u32 = 16;
 /// After this many bad jobs, and no good one that has failed twice, the next suspects are likely bad too.
@@ -117,7 +123,7 @@ pub(super) struct JobLoad {
     pub(super) max_running: usize,
     /// Whether further jobs wait, which could succeed.
     pub(super) has_backlog: bool,
-    /// If so, the last run of a job waits for [`TAKEOVER_TIME`].
+    /// Whether there may be several nodes. The last run of a job then waits for [`TAKEOVER_TIME`].
     pub(super) is_cluster: bool,
     pub(super) clients: ClientResults,
     /// The revision that gets all requests. `None` during a rollout.
@@ -199,7 +205,8 @@ impl<T> JobBlame<T> {
 
     /// Returns the failures of a job that is to be repeated, or `None` if the error is final.
     ///
-    /// `earlier`: its failures if this was a repeat. `crashes`: the attempts that it has lost to this error before.
+    /// `earlier`: its failures if this was a repeat. `crashes`: if this run has crashed its replica, the earlier attempts
+    /// of the job in the store, which count as failures too.
     pub(super) fn judge(
         &mut self,
         run: JobRun,
@@ -216,9 +223,9 @@ impl<T> JobBlame<T> {
         if scope == ErrorScope::DeadEngine {
             self.dead_engine.take_if(|dead| dead.end <= now);
             // This may already be the next process of the engine.
-            self.dead_engine.get_or_insert(now..now).end = now + ENGINE_RESTART;
+            self.dead_engine.get_or_insert(now..now).end = now + DEAD_ENGINE_TIME;
         }
-        let is_overdue = self.record_failure(run, earlier.is_none(), now);
+        let are_all_overdue = self.record_failure(run, earlier.is_none(), now);
         let mut suspect = Suspect {
             revision: run.revision,
             failed_at: now,
@@ -241,14 +248,14 @@ impl<T> JobBlame<T> {
         if !skips_repeats && (suspect.failures < MAX_FAILURES || needs_isolation) {
             return Some(suspect);
         }
-        if skips_repeats && is_overdue && !self.is_bad_batch(run) {
+        if skips_repeats && are_all_overdue && !self.is_bad_batch(run) {
             self.bad_batches.splice(..0, run.batch.map(str::to_owned));
-            self.bad_batches.truncate(MAX_BATCHES);
+            self.bad_batches.truncate(MAX_BAD_BATCHES);
         }
-        if is_overdue || skips_repeats {
+        if are_all_overdue || skips_repeats {
             self.failed_without_success =
                 (self.failed_without_success + 1).min(2 * MAX_FAILED_JOBS_WITHOUT_SUCCESS);
-        } else {
+        } else if !suspect.is_overdue {
             self.bad_in_a_row = self.bad_in_a_row.saturating_add(1);
         }
         None
@@ -271,7 +278,7 @@ impl<T> JobBlame<T> {
         } else if is_first_run {
             wait.extend_streak(run.started);
         }
-        wait.is_overdue
+        wait.are_all_overdue
     }
 
     /// Returns the work that has succeeded before a failed run.
@@ -300,12 +307,12 @@ impl<T> JobBlame<T> {
 
     /// Returns the suspects that run now. Call [`Self::end_repeat`] for each.
     pub(super) fn next_repeats(&mut self, load: JobLoad, now: Instant) -> Vec<(T, Suspect)> {
-        let is_overdue = self.check_overdue(load, now);
+        let are_all_overdue = self.check_overdue(load, now);
         let mut started = Vec::new();
         self.is_backed_up = false;
         let mut index = 0;
         while let Some((_, suspect)) = self.waiting.get(index) {
-            if !self.is_due(suspect, is_overdue, &load, now) {
+            if !self.is_due(suspect, are_all_overdue, &load, now) {
                 index += 1;
                 continue;
             }
@@ -334,7 +341,7 @@ impl<T> JobBlame<T> {
         are_all_overdue || suspect.is_overdue || has_new_revision || self.has_success_since(suspect.failed_at)
     }
 
-    /// Returns whether all suspects are overdue. Otherwise, may mark the oldest one as overdue.
+    /// Returns whether all suspects are overdue. Otherwise, may mark the one with the oldest failure as overdue.
     fn check_overdue(&mut self, load: JobLoad, now: Instant) -> bool {
         let suspects = self.waiting.len() + self.repeating();
         if suspects == 0 {
@@ -449,7 +456,7 @@ impl<T> JobBlame<T> {
     }
 }
 
-/// A suspect waits for two later successes, and two rounds may run at a time.
+/// A suspect waits for two later successes, and each of them may take two rounds of the slots.
 fn max_suspects(slots: usize) -> usize {
     MAX_SUSPECTS + 4 * slots
 }

@@ -1,10 +1,12 @@
 //! Decides how long suspects wait for a later success. Pure.
 //!
-//! A file of bad lines looks like a broken service, so the wait has a limit. It grows with the number of suspects, and is longer
-//! if the route has worked before. At the limit, all suspects are overdue, unless the service counts as *broken*. It does if the
-//! requests of clients fail too, or if work that has succeeded now fails more often in a row than its bad inputs explain. Then only
-//! one suspect becomes overdue at a time, with growing pauses, so that a long outage costs few jobs. If only failed jobs suggest the
-//! outage, they hold a bulk batch once and for a limited time, because good lines may follow a block of bad ones.
+//! A file of bad lines looks like a broken service, so the wait has a limit. It is one second for each suspect, up to 30 s, or up to
+//! five minutes if the route has worked before. It is that maximum if further jobs are queued, clients fail, or an update came before.
+//!
+//! At the limit, all suspects are overdue, unless the service counts as *broken*. It does if the requests of clients fail too, or if
+//! work that has succeeded now fails more often in a row than its bad inputs explain. Then only one suspect becomes overdue at a time,
+//! with growing pauses, so that a long outage costs few jobs. Without failing clients or an update, this lasts at most 5 s for each
+//! suspect, because the jobs may be a block of bad lines.
 
 use std::time::Duration;
 
@@ -29,7 +31,7 @@ const MAX_INPUT_FAILURE_RATE: f64 = 0.95;
 const MAX_STREAK: usize = 200;
 /// A client that succeeds earlier in an outage may have begun before it.
 const CLIENT_DELAY: Duration = Duration::from_secs(10);
-/// Wait for each failure of a client, because further ones may follow.
+/// The wait lasts at least this long for each failure of a client, because further ones may follow.
 const NEXT_CLIENT: Duration = Duration::from_secs(5);
 
 /// The work that has succeeded before an outage.
@@ -81,9 +83,9 @@ pub(super) struct SuspectWait {
     /// The counts at `since` or at the last success of a client, and that time.
     clients: Option<(ClientResults, Instant)>,
     /// How often the result was [`Overdue::OneMore`], and the last time.
-    single_repeats: Option<(u32, Instant)>,
+    overdue_one_by_one: Option<(u32, Instant)>,
     /// Whether all suspects are overdue.
-    pub(super) is_overdue: bool,
+    pub(super) are_all_overdue: bool,
 }
 
 impl SuspectWait {
@@ -93,8 +95,8 @@ impl SuspectWait {
             history: History::Nothing,
             streak: Vec::new(),
             clients: None,
-            single_repeats: None,
-            is_overdue: false,
+            overdue_one_by_one: None,
+            are_all_overdue: false,
         }
     }
 
@@ -129,25 +131,25 @@ impl SuspectWait {
     ) -> Overdue {
         let clients = self.follow_clients(clients, now);
         if clients == ClientHealth::MayFail {
-            self.is_overdue = false;
+            self.are_all_overdue = false;
             return Overdue::None;
         }
         let max_delay = suspects.map_or(MAX_DELAY, |it| MAX_DELAY.min(DELAY_PER_SUSPECT * it as u32));
         let has_used_delay = now >= self.since + max_delay;
         let is_due = now >= self.next_due(suspects, clients);
         if self.is_broken(clients, input_failure_rate, has_used_delay) {
-            self.is_overdue = false;
-        } else if is_due || (self.single_repeats.is_some() && has_used_delay) {
-            self.is_overdue = true;
+            self.are_all_overdue = false;
+        } else if is_due || (self.overdue_one_by_one.is_some() && has_used_delay) {
+            self.are_all_overdue = true;
         }
-        if self.is_overdue {
+        if self.are_all_overdue {
             return Overdue::All;
         }
         if !is_due {
             return Overdue::None;
         }
-        let count = self.single_repeats.map_or(0, |(count, _)| count);
-        self.single_repeats = Some((count + 1, now));
+        let count = self.overdue_one_by_one.map_or(0, |(count, _)| count);
+        self.overdue_one_by_one = Some((count + 1, now));
         Overdue::OneMore
     }
 
@@ -183,7 +185,7 @@ impl SuspectWait {
         }
         match self.history {
             History::BeforeUpdate => true,
-            History::SameWork => !has_used_delay && !self.is_overdue,
+            History::SameWork => !has_used_delay && !self.are_all_overdue,
             History::SimilarWork | History::Nothing => false,
         }
     }
@@ -191,14 +193,14 @@ impl SuspectWait {
     /// Returns when the next suspect becomes overdue.
     fn next_due(&self, suspects: Option<usize>, clients: ClientHealth) -> Instant {
         let clients_fail = clients == ClientHealth::Fail;
-        let max_wait = if self.single_repeats.is_some() {
+        let max_wait = if self.overdue_one_by_one.is_some() {
             MAX_PAUSE
         } else if self.history == History::Nothing && !clients_fail {
             MAX_WAIT
         } else {
             MAX_OUTAGE
         };
-        let (count, start) = self.single_repeats.unwrap_or((0, self.since));
+        let (count, start) = self.overdue_one_by_one.unwrap_or((0, self.since));
         // Few suspects are not worth a long wait, unless there is other evidence of an outage.
         if let Some(suspects) = suspects
             && !clients_fail

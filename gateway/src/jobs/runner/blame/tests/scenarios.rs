@@ -4,7 +4,8 @@
 //! - `fail-new jobs=N` lets further jobs fail their first run and its immediate repeat.
 //! - `wait time=TIME [failing] [summary]` lets time pass. With `failing`, each repeat fails.
 //! - `clients failures=N` lets requests of clients fail.
-//! - `deploy` replaces the revision.
+//! - `bad-jobs jobs=N` lets further jobs fail for good while others succeed.
+//! - `deploy` replaces the revision, and `cluster` says that there may be several nodes.
 
 use super::*;
 use crate::scenario::{self, Arguments, Scenario};
@@ -14,6 +15,7 @@ struct RouteScenario {
     now: Instant,
     revision: Revision,
     clients: ClientResults,
+    is_cluster: bool,
     /// The repeats that run, with their start.
     running: BTreeMap<String, (Suspect, Instant)>,
     /// The number of jobs that `fail-new` has created.
@@ -28,6 +30,7 @@ impl Default for RouteScenario {
             now: Instant::now(),
             revision: Revision(1),
             clients: ClientResults::default(),
+            is_cluster: false,
             running: BTreeMap::new(),
             created: 0,
             output: Vec::new(),
@@ -59,6 +62,8 @@ impl Scenario for RouteScenario {
                 }
             }
             "clients" => self.clients.failures += arguments.required::<u64>("failures"),
+            "bad-jobs" => self.run_bad_jobs(arguments.required("jobs")),
+            "cluster" => self.is_cluster = true,
             "deploy" => self.revision.0 += 1,
             _ => panic!("unknown command `{name}`"),
         }
@@ -97,7 +102,7 @@ impl RouteScenario {
             running: self.running.len(),
             max_running: 100,
             has_backlog: false,
-            is_cluster: false,
+            is_cluster: self.is_cluster,
             clients: self.clients,
             revision: Some(self.revision),
         };
@@ -110,6 +115,9 @@ impl RouteScenario {
                 usize::MAX => {}
                 1 => line += ", alone",
                 size => line += &format!(", among at most {size} jobs"),
+            }
+            if self.blame.is_likely_bad(&suspect, self.now) {
+                line += ", likely bad";
             }
             self.output.push(line);
             self.running.insert(job, (suspect, self.now));
@@ -127,6 +135,15 @@ impl RouteScenario {
                 self.end_run(job, Some(ErrorScope::Contained));
             }
         }
+    }
+
+    fn run_bad_jobs(&mut self, jobs: u32) {
+        for _ in 0..jobs * MAX_FAILURES {
+            self.end_run("bad".into(), Some(ErrorScope::Contained));
+            self.end_run("good".into(), None);
+            self.start_repeats();
+        }
+        self.output.retain(|line| line.ends_with("for good"));
     }
 
     /// Lets time pass, and adds it to each line of the output.
