@@ -42,7 +42,7 @@ impl FailureKind {
     pub(super) const REFUSAL: Self = Self::Status(429);
 }
 
-/// The meaning of a response for its replica. If the requests of a batch differ, the later kind counts.
+/// The meaning of a response for its replica. If the requests of a batch differ, the variant that is listed last counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ResultKind {
     /// For example an error of the client or of a callee.

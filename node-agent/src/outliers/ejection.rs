@@ -11,7 +11,8 @@ use super::attempt::FailureKind;
 
 /// A replica is ejected if bad inputs would cause its failures with less than this probability.
 pub(super) const EJECTION_CHANCE: f64 = 1e-5;
-/// The first three may follow successes from before all replicas began to fail, because those of other nodes arrive late.
+/// Minimum number of failed trials, or of rests on probation, for an ejection. The first three may follow successes from before all
+/// replicas began to fail, because those of other nodes arrive late.
 pub(super) const MIN_TRIALS: u32 = 4;
 /// Time from the ejection to the first restart. It doubles with each one, up to 43 minutes.
 pub(super) const FIRST_RESTART: Duration = Duration::from_secs(10);

@@ -2,7 +2,7 @@
 //!
 //! The failures of a key do not count against a replica that still succeeds with other keys, and a restart needs evidence from several
 //! keys or from other nodes. A trial takes a request of any key, or a quiet tenant would get nothing but trials. A node that waits for a
-//! trial attracts the next request by overstating its number of replicas.
+//! trial attracts the next request by overstating its number of replicas (`TRIAL_WEIGHT` in `pool/health.rs`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use mosec_dispatch::AffinityKey;
 use tokio::time::Instant;
 
-/// More keys than this fail on all replicas alike, which makes them ordinary bad inputs.
+/// At this number, all keys are forgotten. So many fail on all replicas alike, which makes them ordinary bad inputs.
 const MAX_KEYS: usize = 1024;
 /// Time for which a success excuses a replica. It may break while only failing keys use it.
 const EXCUSE_TIME: Duration = Duration::from_secs(10);

@@ -13,9 +13,12 @@
 //! 3. **A slow replica** rests while the fast ones have room for the whole load ([`batch_latency`]).
 //! 4. **The repeat of a failed job** avoids a replica that is in quarantine, or has failed other repeats ([`repeat_avoidance`]).
 //!
-//! A replica rests only if another one would take its requests. The results of the others decide when a trial is due, and not the
-//! time, so trials cost the same share of the requests at any rate. Each rest also has a time limit, because the others may be
-//! busy or unreachable.
+//! A replica rests only if another one would take its requests. Mainly the results of the others decide when a trial is due, so trials
+//! cost the same share of the requests at any rate. Each rest also has a time limit, because the others may be busy or unreachable.
+//! After it, the replica is the *last choice*: it gets the requests for which no other replica of its node is free.
+//!
+//! An ejected replica is restarted if its trials keep failing. A 429 of an engine begins only a probation, and causes no restart. A stage
+//! with an [overload](overloads) skips the rests of probations. With `affinity`, [`failing_keys`] keeps a bad key from ejecting a replica.
 
 mod attempt;
 mod batch_latency;
@@ -188,7 +191,7 @@ impl Outliers {
             everywhere: self.strict_tally,
             other_nodes: self.other_nodes.strict_tally,
             has_other_offer: self.other_nodes.latest().has_other_offer
-                && self.other_nodes.help_probations(now),
+                && self.other_nodes.can_help_probations(now),
         }
     }
 

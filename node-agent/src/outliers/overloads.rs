@@ -8,7 +8,7 @@ use std::time::Duration;
 use mosec_types::peers::Pressure;
 use tokio::time::Instant;
 
-/// A stage is overloaded if this share of its work expires in its queues. That is about what a probation saves.
+/// A stage is overloaded if this many requests expire in its queues for each successful batch. That is about what a probation saves.
 const EXPIRED_SHARE: f64 = 0.02;
 /// Time for which replicas on probation help after an overload. Each attempt without them delays or loses some requests.
 const HELP_TIME: Duration = Duration::from_secs(30);

@@ -2,6 +2,8 @@
 //!
 //! Each heartbeat carries a [`Peers`] report of this node, and the leader responds with the sum of the others. A node *offers to
 //! take over* if one of its replicas would take the requests of another node. All replicas of a node rest only after such an offer.
+//! The leader passes an offer on in `can_take_over` only to nodes that make none, so that two nodes never rely on each other.
+//! `has_other_offer` has it in any case, and only decides whether other nodes are comparable.
 //!
 //! Upstreams may prefer a failing node, so waiting for the regular heartbeat could fail all requests for a second. A node therefore
 //! reports at once if its offer changes. For a short time after its last replica has begun to fail, it repeats the report.
@@ -58,7 +60,7 @@ impl OtherNodes {
     }
 
     /// Returns whether replicas on probation may rely on the other nodes.
-    pub(super) fn help_probations(&self, now: Instant) -> bool {
+    pub(super) fn can_help_probations(&self, now: Instant) -> bool {
         self.alone_until.is_none_or(|until| until <= now)
     }
 }
@@ -134,7 +136,7 @@ impl Outliers {
         if !health.is_ready() {
             return false;
         }
-        if health.flakiness.steps_aside() && self.other_nodes.help_probations(now) {
+        if health.flakiness.steps_aside() && self.other_nodes.can_help_probations(now) {
             return false;
         }
         let Some(quarantine) = &health.quarantine else {

@@ -15,7 +15,7 @@ use super::ejection::{EJECTION_CHANCE, Ejection, MIN_TRIALS};
 use super::failure_score::MARGIN;
 use super::weighted_counts::WeightedCounts;
 
-/// Results of the others in the first rest. The number doubles with each rest, up to [`TRIAL_GAP`].
+/// Results of the others in the first rest. The number doubles with each rest that adds evidence, up to [`TRIAL_GAP`].
 const FIRST_GAP: u32 = 16;
 /// The first rest is interrupted if the others have no result for this long, because they may be busy or unreachable.
 /// The time doubles with each rest.
@@ -206,7 +206,7 @@ impl Probation {
         }
     }
 
-    /// Returns this replica's share of its own failures and those of `others`, if it failed `ratio` times as often as they do.
+    /// Returns an upper bound for this replica's share of all failures, if it failed `ratio` times as often as `others`.
     fn expected_share(&self, others: WeightedCounts, ratio: f64) -> f64 {
         // Two results are added, because a replica without any has not shown that it is worse.
         let own = self.own.total + 2.0;

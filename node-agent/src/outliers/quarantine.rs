@@ -3,6 +3,7 @@
 //! The replica rests, and gets a single request as a *trial* after some successes of the others. If it succeeds, inputs were the
 //! cause, and the quarantine ends. If too many trials fail to be bad luck, the replica is [ejected](super::ejection).
 //! If no trial comes because the others have no successes, it gets requests again after its rest, and the next rest is longer.
+//! Before an ejection, the quarantine also ends if bad inputs become so frequent that they explain its failures.
 
 use std::time::Duration;
 
@@ -16,14 +17,14 @@ use super::ejection::{EJECTION_CHANCE, Ejection, FIRST_RESTART, MIN_TRIALS};
 
 /// Minimum time until an ejection, and between the trials after it.
 const MIN_TIME: Duration = Duration::from_secs(1);
-/// The time for which a replica gets only trials after a failure. It grows fourfold if the next request fails too.
+/// The time for which a replica gets only trials after a failure. It grows fourfold if it then fails as the last choice.
 const FIRST_REST: Duration = Duration::from_millis(16);
 const MAX_REST: Duration = Duration::from_secs(16);
 /// An ejected replica gets requests again if no other has succeeded for this long, because they may be unreachable.
 const EJECTED_REST: Duration = Duration::from_secs(60);
 /// Replaces [`TRIAL_GAP`] if the others are busy. The trials of a replica still fail under 2 % of the requests.
 const BUSY_TRIAL_GAP: u32 = 64;
-/// Time after its rest from which a replica that waits for a trial would take the requests of another node.
+/// If a replica has had no trial for this time after its rest, its node offers to take over, in order to attract one.
 const STALE_AFTER: Duration = Duration::from_secs(5);
 /// Time in which a slow node that rests learns from its heartbeat that it is needed, and offers to take over.
 const OFFER_TIME: Duration = Duration::from_secs(2);

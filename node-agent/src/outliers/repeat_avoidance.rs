@@ -24,7 +24,8 @@ const RETURN_TIME: Duration = Duration::from_secs(60);
 const RESTART_TIME: Duration = Duration::from_secs(1800);
 /// Time for which failed repeats keep others away. It is short, because one bad job may have caused them all.
 const FAILING_TIME: Duration = Duration::from_secs(10);
-/// Replaces [`MIN_FAILURES`] for repeats that are likely bad. If 30 % of the jobs are bad, one run in a thousand ends such a series.
+/// Replaces [`MIN_FAILURES`] for repeats that are likely bad. A bad job runs four times, so with 30 % bad jobs, 63 % of the runs fail.
+/// One run in a thousand then ends such a series.
 const MIN_FAILURES_AMONG_BAD_JOBS: u32 = 15;
 
 /// A run of a job that has failed before.
@@ -32,7 +33,7 @@ const MIN_FAILURES_AMONG_BAD_JOBS: u32 = 15;
 pub(crate) struct Repeat {
     /// All runs of a job have this ID.
     pub(crate) job: RequestId,
-    /// As in [`Origin::is_likely_bad`](mosec_dispatch::QueueClass::is_likely_bad).
+    /// As in [`QueueClass::is_likely_bad`](mosec_dispatch::QueueClass::is_likely_bad).
     pub(crate) is_likely_bad: bool,
 }
 

@@ -1,6 +1,6 @@
 //! Combines the rules into the access of each replica. Pure.
 //!
-//! The first rule that applies decides: a diverted repeat, a rest on probation, a quarantine, and then the speed.
+//! The first of these that applies decides: a diverted repeat, an ejection from probation, a quarantine, a rest on probation, the speed.
 
 use mosec_types::ReplicaId;
 use mosec_types::peers::{Speed, Tally};
@@ -94,7 +94,8 @@ impl Outliers {
             has_room,
             is_overloaded: self.overloads.needs_help(has_room, now),
             replaces_quarantined: self.has_alternative(),
-            replaces_flaky: (has_offer && self.other_nodes.help_probations(now)) || steady().next().is_some(),
+            replaces_flaky: (has_offer && self.other_nodes.can_help_probations(now))
+                || steady().next().is_some(),
             // If all become slow together, each is slow compared with the earlier speed of the others.
             replaces_slow: has_offer || steady().any(|it| !is_slow(it, fastest)),
         }
@@ -182,6 +183,7 @@ fn access_in_quarantine(
 }
 
 fn access_while_slow(health: &ReplicaHealth, stage: &StageHealth) -> Access {
+    // A failed trial measures nothing, so the next request is a trial too, until the failures begin a quarantine.
     let others = stage.tally.since(health.tally_at_last_try);
     if !stage.has_room || !stage.replaces_slow {
         Access::LastChoice

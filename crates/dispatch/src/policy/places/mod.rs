@@ -3,11 +3,14 @@
 //! A *place* is room for one batch or connection at a replica. Places are counted in requests here, so that several upstreams
 //! can fill one batch.
 //!
-//! 1. A free place is reserved for the upstream whose request has waited longest. As in one [queue](crate::queue), clients
-//!    go before jobs, and upstreams take turns if their callers differ, or if one of them has a flood.
-//! 2. Any upstream may use the other free places. Recent upstreams get their number, and the others assume one. After a
-//!    report of none, an upstream always gets another report when that ends.
-//! 3. Requests that find no place return to their upstream.
+//! 1. A free place is reserved for the upstream whose request has waited longest. A reservation expires if it is not used in time.
+//! 2. As in one [queue](crate::queue), clients go before jobs, which get one place whenever their share of the time is due.
+//! 3. Upstreams take turns instead if their waiting calls come from different stages, or if one has a *flood*: so many requests that they
+//!    are always the oldest. An upstream has one turn for each *lane*, which is an API key or a calling stage. Upstreams with the same
+//!    lanes form a *group*, and divide its turns.
+//! 4. Any upstream may use the places that are not reserved. Recent upstreams are told their number, less a quarter. The others assume
+//!    that only their own batches use the node. An upstream that was told 0 is always told when there is room again.
+//! 5. Requests that find no place return to their upstream.
 //!
 //! `policy/targets/rooms.rs` has the side of the upstream, and `scenarios/` an example of each rule.
 
@@ -17,7 +20,7 @@ use std::time::Duration;
 use mosec_link::{Demand, Room};
 use tokio::time::Instant;
 
-/// Maximum number of upstreams that get reports of free places without waiting for one.
+/// Maximum number of upstreams that get reports of free places although they have no demand.
 const MAX_INFORMED: usize = 16;
 /// An upstream is informed until the node has received this number of batches from others.
 const MAX_SILENT_BATCHES: u64 = 64;
@@ -62,13 +65,13 @@ struct UpstreamState {
     reserved: usize,
     /// Set while places are reserved.
     reserved_until: Option<Instant>,
-    /// The number of its last batch.
+    /// The sequence number of its last batch.
     last_batch: u64,
     /// [`Places::batches`] at its last message.
     last_message: u64,
     /// The room that it assumes. `None` if it needs a report in any case.
     reported: Option<usize>,
-    /// As in [`Room::needs_answer`].
+    /// Whether it gets a report in any case, which asks for its demand, because a reservation has begun or expired.
     needs_answer: bool,
 }
 
@@ -120,12 +123,12 @@ impl Places {
             upstream.demanded_at = Some(now);
             upstream.release_surplus(batch_size);
         }
-        // An upstream that waits beside its reservation has not counted it.
+        // If it demands room although it has a reservation, it has missed the report.
         let has_missed_room = demand.requests > 0 && upstream.reserved > 0;
         if demand.needs_answer || has_missed_room {
             upstream.reported = None;
         }
-        // The long distance of a short queue in a flood must not delay the requests of another key that arrive there.
+        // The next turn comes earlier if the new demand has a shorter distance, for example because another key has arrived.
         let current = upstream.demand;
         if current.requests > 0 {
             let latest = last_turn + self.distance_of_turns(&current);
@@ -305,7 +308,7 @@ impl UpstreamState {
 
     /// Returns the room to report, or `None` if what the upstream assumes is good enough.
     ///
-    /// It is good enough if it has no place too many, has at least half of them, and shows whether a batch is being filled.
+    /// It is good enough if it has no place too many, has at least half of them, and agrees on whether a batch is partly filled.
     fn next_room(&mut self, unreserved: usize, batch_size: usize) -> Option<usize> {
         let most = self.reserved + unreserved;
         // A node with many places holds back a quarter, so that it need not report each one that others take.

@@ -48,7 +48,7 @@ pub(crate) struct Need {
     pub(crate) caller: Option<StageIndex>,
     pub(crate) has_only_jobs: bool,
     pub(crate) needs_turns: bool,
-    /// Whether the requests compete at all targets, because a job could otherwise take the next place for an hour.
+    /// Whether the requests compete at all targets, because a long job could otherwise take the next free place.
     pub(crate) overtakes_jobs: bool,
 }
 
@@ -142,7 +142,7 @@ impl<T: Clone> Targets<T> {
 
     /// Records that a batch has found no place at a target with a shared window. The node reports its room next, or has just done so.
     pub(crate) fn record_miss(&mut self, id: TargetId) {
-        // Only nodes with few upstreams make offers. Parts try them in the same order as those of the other upstreams.
+        // Nodes with few upstreams offer to fill partial batches (ADR 68). These only meet if all upstreams keep trying the nodes in one order.
         if !self.has_offers() && !std::mem::replace(&mut self.demands.asks_first, true) {
             self.replace_free(Free::Unknown, Free::MustAsk);
         }
@@ -170,8 +170,8 @@ impl<T: Clone> Targets<T> {
         let kind = (need.requests > 0).then_some(need.has_only_jobs);
         let seems_older = |(at, waited): (Instant, Duration)| waited + (now - at) > need.waited + tolerance;
         let has_wrong_age = !need.needs_turns && demands.refreshed.is_some_and(seems_older);
-        let has_other_keys = std::mem::replace(&mut demands.last_group, need.group) != need.group;
-        let needs_refresh = (has_wrong_age || has_other_keys) && demands.asked.len() <= MAX_REFRESHED;
+        let has_other_group = std::mem::replace(&mut demands.last_group, need.group) != need.group;
+        let needs_refresh = (has_wrong_age || has_other_group) && demands.asked.len() <= MAX_REFRESHED;
         if std::mem::replace(&mut demands.last_kind, kind) != kind || needs_refresh {
             demands.refreshed = Some((now, need.waited));
             demands.outdated.extend(&demands.asked);
@@ -223,7 +223,7 @@ impl<T: Clone> Targets<T> {
         }
     }
 
-    /// Follows a change of a target's window. If it is not shared and open, the node has to ask for the demand again.
+    /// Follows a change of a target's window. Forgets the room and the demand there if it closes or stops being shared.
     pub(super) fn follow_window(&mut self, id: TargetId) {
         let is_shared = |entry: &TargetEntry<T>| entry.window.is_shared && entry.is_open();
         if self.entries.get(&id).is_some_and(is_shared) {
@@ -260,7 +260,7 @@ impl<T> TargetEntry<T> {
         matches!(self.known.free, Free::Requests(_))
     }
 
-    /// Returns whether only a place is missing for a batch.
+    /// Returns whether the target is open and not paused, but has no room.
     fn lacks_room(&self) -> bool {
         self.room() == Some(0) && self.is_open() && self.paused_until.is_none()
     }

@@ -2,7 +2,7 @@
 //! An upstream subtracts its own batches from the last report, so it gets another only if that result is wrong.
 //!
 //! - `node replicas=N [batch-size=N]` creates a node whose replicas are all busy.
-//! - `demand from=NAME requests=N [waited=TIME] [keys=N] [flood] [jobs]` says that an upstream waits.
+//! - `demand from=NAME requests=N [waited=TIME] [lanes=N] [caller=N] [group=N] [flood] [jobs]` says that an upstream waits.
 //! - `batch from=NAME [requests=N]` sends requests.
 //! - `finish [batches=N] [turn-of-jobs]` frees places.
 //! - `wait time=TIME` lets time pass.
@@ -75,7 +75,9 @@ impl NodeScenario {
         let upstream = self.upstream(arguments);
         let demand = Demand {
             waited: arguments.duration("waited").unwrap_or_default(),
-            lanes: arguments.optional("keys").unwrap_or(1),
+            lanes: arguments.optional("lanes").unwrap_or(1),
+            caller: arguments.optional("caller").map(mosec_types::StageIndex),
+            group: arguments.optional("group"),
             needs_turns: arguments.flag("flood"),
             has_only_jobs: arguments.flag("jobs"),
             ..self.node.demand(arguments.required("requests"))
