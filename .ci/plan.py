@@ -13,9 +13,11 @@ FETCH_ADVISORIES = "target/tools-venv/bin/cargo-deny --log-level off fetch db"
 # Only `--all` runs these. They test the product in or beside other software, and would take a slow machine with two
 # cores past 90 minutes.
 EXTRA_STEPS = {
-    *("install-docker", "test-compose", "install-kubernetes", "test-kubernetes"),
+    *("install-docker-full", "test-compose", "install-kubernetes", "test-kubernetes"),
     *("test-portable", "test-recipes", "test-clients", "test-web"),
 }
+# `--all` omits these, because their full forms include them.
+SHORT_STEPS = {"test-compose-short", "test-web-short"}
 
 
 def suite(name: str, *after: str, share: int = 40) -> Step:
@@ -50,8 +52,9 @@ STEPS = [
         ("downloads",),
     ),
     Step("install-npm", f"{MAKE} {{web,docs/tools/site}}/node_modules/.installed", ("packages",)),
-    Step("install-docker", ".ci/docker", ("packages",)),
-    Step("install-kubernetes", ".ci/kubernetes --install", ("install-docker", "downloads")),
+    Step("install-docker", ".ci/docker --short", ("packages",)),
+    Step("install-docker-full", ".ci/docker", ("install-docker",)),
+    Step("install-kubernetes", ".ci/kubernetes --install", ("install-docker-full", "downloads")),
     Step("compile", "cargo nextest run --workspace --no-run && make programs", ("restore", "packages")),
     Step("build", "make wheel-dev", ("compile", "environments", "install-npm")),
     # These only compute, so they would take time from the clusters of a suite.
@@ -70,6 +73,7 @@ STEPS = [
     Step("test", f"{MAKE} test", ("build", "install-clients", "install-kubernetes", "install-prometheus"), share=100),
     # Each of these runs dozens of processes, whose timeouts leave no room for another suite. Compose takes port 8000.
     Step("test-compose", ".ci/docker && make test-compose", ("test",), share=100),
+    Step("test-compose-short", ".ci/docker --short && make test-compose-short", ("test", "install-docker"), share=100),
     suite("test-compat", share=100),
     suite("test-python-slow", share=100),
     suite("test-cluster", share=100),
@@ -89,6 +93,7 @@ STEPS = [
     suite("test-generation"),
     suite("test-observability", share=20),
     suite("test-web", "check-web", "test-docs", share=20),
+    suite("test-web-short", "check-web", "test-docs", share=20),
     suite("test-calls"),
     suite("test-examples"),
     suite("test-clients", "test-web", share=20),
@@ -105,6 +110,10 @@ STEPS = [
 ]
 
 
+def selected_steps(with_extra: bool) -> list[Step]:
+    return [step for step in STEPS if step.name not in (SHORT_STEPS if with_extra else EXTRA_STEPS)]
+
+
 def main() -> int:
     steps = {step.name: step for step in STEPS}
     listing = f"The steps are {', '.join(steps)}."
@@ -118,11 +127,10 @@ def main() -> int:
     allowed_skips, logs = Path("tests/support/skips/allowed.txt"), Path("target/ci")
     if names:
         return run([replace(steps[name], after=(), share=100) for name in names], None, allowed_skips)
-    omitted = set() if options.all else EXTRA_STEPS
-    if omitted:
-        print(f"==== omitted without --all: {', '.join(sorted(omitted))}")
+    if not options.all:
+        print(f"==== omitted without --all: {', '.join(sorted(EXTRA_STEPS))}")
     logs.mkdir(parents=True, exist_ok=True)
-    return run([step for step in STEPS if step.name not in omitted], logs, allowed_skips)
+    return run(selected_steps(options.all), logs, allowed_skips)
 
 
 if __name__ == "__main__":

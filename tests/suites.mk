@@ -139,6 +139,10 @@ test-observability: wheel-dev ## test alerts, rules and dashboards
 test-web: wheel-dev web/node_modules/.installed $(if $(FULL),$(MODELS)/.wheel-dev) ## test the playground and the console in Chromium
 	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/features/web
 
+test-web-short: wheel-dev web/node_modules/.installed ## send a request in the playground, and sign in to the console
+	$(BIN)/$(PYTEST) tests/features/web/test_playground.py::test_a_cluster_from_its_start_to_its_end \
+	  tests/features/web/test_console_page.py::test_nothing_is_shown_without_the_token
+
 screenshots: wheel-dev $(MODELS)/.wheel-dev ## take the screenshots in docs/img, with Chromium and real models
 	PYTHONPATH=tests/support $(BIN)/python tests/features/web/screenshots.py
 
@@ -149,6 +153,10 @@ test-loom: ## model-check the shared-memory ring
 test-compose: image-files target/compose-env/.installed ## test the cluster of docker-compose.yml (needs Docker and the base images)
 	$(BIN)/$(PYTEST) tests/environments/compose
 	$(if $(FULL),MOSEC_TEST_COMPOSE=/usr/bin/docker-compose $(BIN)/$(PYTEST) tests/environments/compose)
+
+# Only the OCR example needs further packages in the image of the agents.
+test-compose-short: image-files target/compose-env/.installed ## start that cluster, deploy, send a request, and find it in Prometheus
+	MOSEC_AGENT_PACKAGES= $(BIN)/$(PYTEST) tests/environments/compose/test_compose.py::test_prometheus_counts_a_request_to_a_deployed_service
 
 test-images: $(VENV)/.test target/compose-env/.installed ## let Compose build the images from source, and serve with them (slow)
 	MOSEC_ARTIFACTS=source MOSEC_TEST_LONG=1 $(BIN)/$(PYTEST) tests/environments/compose -k 'healthy_within or first_use or backup_and_restore'

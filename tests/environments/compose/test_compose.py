@@ -81,17 +81,28 @@ def test_all_services_are_healthy_within_a_minute(started: float, measurements: 
     for service in sorted(SERVICES - RUN_ONCE - {"console", "prometheus"}):
         measurements.append(f"{service} runs {seconds_to_start(inspected[service]):.1f} s after its container started")
 
+
+def test_prometheus_counts_a_request_to_a_deployed_service(started: float) -> None:
+    """`make test-compose-short` runs only this test."""
+
     def all_scraped() -> bool:
         targets = json.loads(fetch_text(f"{PROMETHEUS}/api/v1/targets"))["data"]["activeTargets"]
         return len(targets) == 8 and all(target["health"] == "up" for target in targets)
 
+    def both_counted() -> bool:
+        query = urlencode({"query": 'sum by (instance) (mosec_gateway_request_seconds_count{pipeline="echo"}) > 0'})
+        return len(json.loads(fetch_text(f"{PROMETHEUS}/api/v1/query?{query}"))["data"]["result"]) == len(GATEWAYS)
+
+    eventually("all services are healthy", all_healthy)
+    # A request gets 30 s, because twelve OCR workers share the machine in later tests.
+    assert " is serving\n" in compose("run", "--rm", "-T", "mosectl", "deploy", "echo", "--", "--timeout", "30000")
+    eventually("both gateways respond correctly", LoadClients([ECHO_REQUEST]).all_respond_correctly)
     eventually("Prometheus scrapes every process", all_scraped)
+    eventually("Prometheus has the requests of both gateways", both_counted)
 
 
 def test_deployed_services_work_at_both_gateways(host: Host, clients: LoadClients) -> None:
-    # Deploy once from the mosectl container and once from the host. Both get 30 s for a request, because twelve
-    # OCR workers share the machine during an update.
-    assert " is serving\n" in compose("run", "--rm", "-T", "mosectl", "deploy", "echo", "--", "--timeout", "30000")
+    # The previous test has deployed from the mosectl container, and this one deploys from the host.
     assert " is serving\n" in host.mosectl("deploy", "examples/ocr")
     eventually("both gateways respond correctly", clients.all_respond_correctly)
     # With two replicas of each stage, requests continue when a node is down.

@@ -1,4 +1,4 @@
-"""Checks that no step of `.ci/run` installs something while another step uses or installs it."""
+"""Checks which steps `.ci/run` has, and that none installs something while another step uses or installs it."""
 
 import functools
 import importlib
@@ -49,6 +49,21 @@ def test_the_order_does_not_depend_on_extra_steps(steps):
     assert extra < steps.keys()
     kept = {name: replace(steps[name], after=tuple(set(steps[name].after) - extra)) for name in steps.keys() - extra}
     assert not races(kept)
+
+
+@pytest.mark.parametrize(("with_extra", "suffix"), [(False, "-short"), (True, "")])
+def test_each_run_has_one_form_of_compose_and_of_the_web_pages(steps, with_extra, suffix):
+    names = {step.name for step in importlib.import_module("plan").selected_steps(with_extra)}
+    assert {name for name in names if re.match("test-(compose|web)", name)} == {
+        f"test-compose{suffix}",
+        f"test-web{suffix}",
+    }
+
+
+def test_steps_are_skipped_if_docker_cannot_run(steps):
+    runner, allowed = importlib.import_module("runner"), ROOT / "tests/support/skips/allowed.txt"
+    names = [name for name, step in steps.items() if step.command.startswith(".ci/docker")]
+    assert {runner.verdict(name, runner.CANNOT_RUN, allowed) for name in names} == {"skipped"}
 
 
 @pytest.mark.parametrize(
