@@ -58,6 +58,9 @@ bench-starts: $(if $(MEASURE),,$(MODELS)/.wheel) target/autoscaling-venv/.instal
 bench-fine-tunes: $(if $(MEASURE),,$(MODELS)/.wheel) target/autoscaling-venv/.installed ## compare 40 LoRA adapters with Ray Serve's multiplexing (needs unshare and ip)
 	PYTHONPATH=bench/support:tests/support $(or $(MEASURE),$(MODELS))/bin/python bench/fine_tunes/compare.py $(FINE_TUNES_ARGS)
 
+bench-affinity: $(if $(MEASURE),,install-wheel) ## measure the rate with `affinity`, for one busy tenant and in a flood
+	PYTHONPATH=tests/support $(or $(MEASURE),$(VENV))/bin/python bench/affinity/floods.py $(AFFINITY_ARGS)
+
 bench-jobs: $(if $(MEASURE),,install-wheel) target/jobs-venv/.installed $(MODELS)/.installed ## measure bulk work, and compare jobs with Celery (needs redis-server)
 	PYTHONPATH=bench/support:tests/support target/jobs-venv/bin/python bench/jobs/compare.py $(or $(MEASURE),$(VENV)) $(JOBS_ARGS)
 

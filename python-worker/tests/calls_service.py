@@ -5,6 +5,7 @@ import asyncio
 import inspect
 import itertools
 import sys
+import time
 from pathlib import Path
 
 import msgspec
@@ -23,6 +24,9 @@ def answer(item, ctx=None):
             return KeyError("private")
         case "response":
             return Response("made", 201, {"x-own": ["1", "2"]})
+        case ["hold", path]:
+            while Path(path).exists():
+                time.sleep(0.01)
         case "context":
             get_logger().warning("in a callee")
             return ctx.request_id, dict(ctx.headers)

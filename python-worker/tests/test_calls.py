@@ -107,10 +107,14 @@ def test_diamond_and_long_loop_finish_with_one_slot_in_each_stage(service: Servi
     assert run(service, "[await (batch if n % 10 else nested)(n) for n in range(1000)]") == list(range(1000))
 
 
-def test_fan_out_fills_batches(service: Service) -> None:
-    results = run(service, "await asyncio.gather(*(batch('size' if n % 2 else n) for n in range(10_000)))")
-    assert results[::2] == list(range(0, 10_000, 2))
-    assert sum(results[1::2]) / 5000 > 32
+def test_fan_out_fills_batches(service: Service, tmp_path: Path) -> None:
+    assert run(service, "await asyncio.gather(*map(batch, range(10_000)))") == list(range(10_000))
+    (hold := tmp_path / "hold").touch()
+    start = f"tasks := await start_all(map(batch, [['hold', '{hold}'], *['size'] * 640]))"
+    # Calls share a socket, so the response of `parts` shows that the earlier ones have arrived.
+    steps = f"({start}), await parts('ab'), Path('{hold}').unlink(), await asyncio.gather(*tasks)"
+    _, *sizes = run(service, f"[{steps}][-1]")
+    assert sum(sizes) / 640 > 32
 
 
 def test_fan_out_leaves_room_for_other_requests_and_ends_with_its_client(service: Service) -> None:

@@ -1,6 +1,6 @@
 """Tests the load and the advice of `mosectl status`, with two gateways and two nodes.
 
-A fixed number of clients gives a fixed number of open requests, however slow the machine is.
+A fixed number of clients limits the number of open requests, however slow the machine is.
 """
 
 import contextlib
@@ -67,11 +67,16 @@ def advises(remedy):
     return lambda it: it["advice"] and it["advice"]["stage"] == "model" and remedy in it["advice"]["remedy"]
 
 
-def counts_all_clients(revision):
-    """By Little's law, the rate times the latency is the number of open requests."""
+def counts_each_request_once(revision):
+    """By Little's law, the rate times the latency is the number of open requests.
+
+    Fewer are open if the clients are slow. `make bench-agreement` compares the figures with those of a client.
+    """
     whole, stage = revision["load"], revision["stages"][0]["load"]
     counts = [whole["rate"] * (whole["p50_ms"] or 0), stage["rate"] * (stage["latency_ms"] or 0)]
-    return counts == pytest.approx([1000 * CLIENTS] * 2, rel=0.25)
+    # Gateways and nodes count the same requests at any speed, unless the report of a process is missing.
+    has_all_reports = whole["rate"] == pytest.approx(stage["rate"], rel=0.25)
+    return has_all_reports and all(0 < count <= 1250 * CLIENTS for count in counts)
 
 
 @pytest.mark.long
@@ -87,8 +92,8 @@ def test_each_problem_is_named(cluster):
         found = {name: wait_for(cluster, name, advises(remedy)) for name, (_, remedy) in PROBLEMS.items()}
         assert 1.5 < found["small"]["stages"][0]["load"]["batch"] <= 2
         for name in ["few", "small", "window", "slots"]:
-            wait_for(cluster, name, counts_all_clients)
-        assert wait_for(cluster, "healthy", counts_all_clients)["advice"] is None
+            wait_for(cluster, name, counts_each_request_once)
+        assert wait_for(cluster, "healthy", counts_each_request_once)["advice"] is None
         cluster.wait_until(lambda: "time.sleep(" in cluster.mosectl("logs", "blocked"), "the blocking line")
         command = found["later"]["advice"]["command"]
         cluster.wait_until(lambda: command in cluster.mosectl("status"), "advice in the status")
@@ -124,17 +129,23 @@ def test_late_work_is_told_from_requests_that_expire(cluster, stage):
 
 @pytest.mark.long
 def test_the_advice_and_autoscaling_see_the_requests_that_expire(cluster):
-    """Each pipeline gets about 30 requests per second, and answers 5."""
+    """Each pipeline has 64 clients, and can answer 10 within the timeout. Its arrivals must include all others."""
+
+    def send(url, name):
+        if kit.fetch(f"{url}/{name}", b"1").status == 408:
+            expired.append(name)
 
     def sees_overload(revision):
         arrivals = re.search(r"([\d.]+) requests/s", revision["stages"][-1]["size_reason"] or "")
-        is_overloaded = revision["stages"][0]["load"]["expired"] > 10
-        return is_overloaded and arrivals and float(arrivals[1]) > 18 and advises("`max_replicas` to 2")(revision)
+        includes_expired = arrivals and float(arrivals[1]) >= revision["stages"][0]["load"]["expired"] > 0
+        return includes_expired and advises("`max_replicas` to 2")(revision)
 
     pipelines = {"alone": [], "later": [MODEL | {"name": "first", "args": {"millis": 0}}]}
     for name, earlier in pipelines.items():
         deploy(cluster, name, [*earlier, MODEL | {"max_replicas": 1}], timeout="2s")
-    with kit.Load(*(client for name in pipelines for client in clients(cluster, name) * 8)):
+    expired = []
+    with kit.Load(*[partial(send, url, name) for name in pipelines for url in cluster.urls] * 32) as load:
+        load.wait_until(lambda: min(map(expired.count, pipelines)) >= 256, "expired requests")
         for name in pipelines:
             wait_for(cluster, name, sees_overload)
 

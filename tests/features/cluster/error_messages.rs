@@ -37,16 +37,14 @@ stages:
     let response = client.post("/slow", vec![b' '; 2000]).await?;
     response.assert_is(413, "request body is too large");
 
-    // The worker accepts two batches of one request, and the queue four more requests. Most of these 40 simultaneous
-    // requests are rejected.
+    // The worker accepts two batches of one request, and the queue four more requests. It is held until half of these
+    // 40 requests have been rejected.
+    let hold = tempfile::NamedTempFile::new()?;
     let mut responses = tokio::task::JoinSet::new();
     for id in 0..40 {
         let client = client.clone();
-        responses.spawn(async move {
-            client
-                .post("/slow", format!("{{\"id\": {id}, \"sleep\": 0.3}}"))
-                .await
-        });
+        let body = serde_json::json!({"id": id, "hold": hold.path()}).to_string();
+        responses.spawn(async move { client.post("/slow", body).await });
     }
     let (mut succeeded, mut rejected) = (0, 0);
     while let Some(response) = responses.join_next().await {
@@ -56,6 +54,9 @@ stages:
             429 => {
                 assert_eq!(response.text(), "too many request: task queue is full");
                 rejected += 1;
+                if rejected == 20 {
+                    std::fs::remove_file(&hold)?;
+                }
             }
             other => panic!("{other}: {}", response.text()),
         }

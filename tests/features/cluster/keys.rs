@@ -230,10 +230,15 @@ mod long {
                 ));
             }
         }
-        // Each phase lasts until the key has been accepted for three seconds of its rate. The tolerance must hold at its end.
+        // Each phase lasts until the key has been accepted for three seconds of its rate, and has been limited. A slow
+        // machine only prolongs it. `gateway/src/keys/limit/tests/cluster.rs` shows that the key gets its whole rate.
         let run_phase = async |name: &str| {
-            let before = greedy_counts.get().0;
-            wait_until(name, TIMEOUT, || greedy_counts.get().0 >= before + 3 * RATE).await?;
+            let (accepted_before, limited_before) = greedy_counts.get();
+            wait_until(name, TIMEOUT, || {
+                let (accepted, limited) = greedy_counts.get();
+                accepted >= accepted_before + 3 * RATE && limited > limited_before
+            })
+            .await?;
             let ((accepted, limited), seconds) = (greedy_counts.get(), started.elapsed().as_secs_f64());
             eprintln!("{name}: {accepted} accepted and {limited} limited after {seconds:.2} s");
             assert!(f64::from(accepted) <= f64::from(RATE) * (seconds + 1.0), "{name}");
@@ -251,12 +256,6 @@ mod long {
             .await
             .into_iter()
             .collect::<anyhow::Result<()>>()?;
-        // A third of the requests is within the rate. Fewer are accepted if a busy machine delays them.
-        let (accepted, limited) = greedy_counts.get();
-        assert!(
-            (accepted..5 * accepted).contains(&limited),
-            "{accepted} accepted, {limited} limited"
-        );
         let (accepted, limited) = good_counts.get();
         eprintln!("the other key: {accepted} accepted and {limited} limited");
         assert!(accepted > 0 && limited == 0);

@@ -7,10 +7,9 @@ import os
 import random
 import re
 import signal
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +18,9 @@ from kit import Cluster, Load, Response, Service, fetch, read_metric, wait_until
 
 SOURCE = Path(__file__).with_name("service")
 TENANTS = [f"tenant-{number}" for number in range(40)]
+REPLICAS = range(1, 5)
+# A timeout in seconds with which no request leaves its replica because of its wait.
+HOUR = 3600
 KINDS = {"Single": {}, "Batches": {"max_batch_size": 8}, "Concurrent": {"max_concurrency": 4}, "Stream": {}}
 SCRIPT = """
 import tenants
@@ -28,6 +30,11 @@ if __name__ == "__main__":
     server.append_worker(tenants.{kind}, **{stage!r})
     server.run()
 """
+
+
+def answer_in(response: Response) -> Any:
+    assert response.status == 200, response
+    return json.loads(re.findall(rb"(?s){.*}", response.body)[0])
 
 
 class Site:
@@ -40,22 +47,24 @@ class Site:
             self.cluster = stack.enter_context(Cluster())
             self.cluster.start(agents=2, gateways=2)
 
-    def serve(self, kind: str, args: Any = None, timeout: int = 60, keys: bool = False, **stage: Any) -> None:
+    def serve(
+        self, kind: str, args: Any = None, timeout: int = 60, keys: bool = False, capacity: int = 1024, **stage: Any
+    ) -> None:
         stage = {"name": "model", "replicas": 4, "affinity": "header:X-Tenant", **KINDS.get(kind, {}), **stage}
         stage |= {"args": {"directory": str(self.directory), **(args or {})}}
         script = self.directory / "code" / "server.py"
         script.parent.mkdir(exist_ok=True)
         script.with_name("tenants.py").write_text((SOURCE / "tenants.py").read_text())
         script.write_text(SCRIPT.format(pipeline={"keys": "required"} if keys else {}, kind=kind, stage=stage))
-        flag = f"--timeout={timeout * 1000}"
+        flags = [f"--timeout={timeout * 1000}", f"--capacity={capacity}"]
         if self.cluster:
             if keys:
                 self.keys = {name: self.cluster.mosectl("key", "create", f"--name={name}") for name in self.keys}
-            self.cluster.deploy(script, "--", flag)
+            self.cluster.deploy(script, "--", *flags)
             self.urls, self.agents = self.cluster.urls, [self.cluster.agent_url(number) for number in (1, 2)]
         else:
             (self.directory / "keys").write_text("".join(f"{key} name={name}\n" for name, key in self.keys.items()))
-            flags = [flag, f"--keys-file={self.directory}/keys"] if keys else [flag]
+            flags += [f"--keys-file={self.directory}/keys"] if keys else []
             self.urls = self.agents = [self.stack.enter_context(Service(self.directory, script, *flags)).url]
         wait_until(lambda: self.metric("ready_workers") == stage["replicas"], "all replicas")
 
@@ -67,12 +76,32 @@ class Site:
         return fetch(f"{random.choice(self.urls)}/inference", json.dumps(tenant).encode(), headers)
 
     def ask(self, tenant: str) -> Any:
-        response = self.send(tenant)
-        assert response.status == 200, response
-        return json.loads(re.findall(rb"(?s){.*}", response.body)[0])
+        return answer_in(self.send(tenant))
 
     def homes(self) -> dict[str, int]:
         return {tenant: self.ask(tenant)["replica"] for tenant in TENANTS}
+
+    @contextlib.contextmanager
+    def holding_replicas(self) -> Iterator[None]:
+        """Keeps each replica in its next request until the end of the `with` block."""
+        for number in REPLICAS:
+            (self.directory / f"loading-{number}").unlink(missing_ok=True)
+            (self.directory / f"slow-{number}").touch()
+        try:
+            yield
+        finally:
+            for number in REPLICAS:
+                (self.directory / f"slow-{number}").unlink()
+
+    def wait_for_arrivals(self, requests: Sequence[Future[Response]]) -> None:
+        """Waits until each request is open at a gateway, or has its response."""
+
+        def have_arrived() -> bool:
+            waiting = sum(not request.done() for request in requests)
+            name = "mosec_gateway_key_parallel_requests"
+            return sum(read_metric(url, name, required=False) for url in self.urls) == waiting
+
+        wait_until(have_arrived, "the arrival of all requests")
 
 
 @pytest.fixture(params=["script", "cluster"])
@@ -125,7 +154,7 @@ def test_a_slow_load_blocks_no_other_replica_and_its_queue_moves(site: Site) -> 
     with ThreadPoolExecutor(40) as threads:
         try:
             threads.submit(site.send, first)
-            wait_until((site.directory / "loading").exists, "the load")
+            wait_until((site.directory / "loading-1").exists, "the load")
             moved = threads.map(site.ask, waiting)
             assert all(site.ask(tenant)["replica"] != 1 for tenant in TENANTS if homes[tenant] != 1)
             assert all(each["replica"] != 1 for each in moved)
@@ -188,36 +217,31 @@ def test_broken_tenants_that_fail_mixed_batches_eject_no_replica(site: Site) -> 
             assert site.metric("failing_workers") == 0
 
 
-def rate(site: Site, clients: int, tenants: Sequence[str], warm_up: float = 2) -> float:
-    """Returns the successful responses per second."""
-    statuses = []
-    with Load(*[lambda: statuses.append(site.send(random.choice(tenants), "flood").status)] * clients, pause=0):
-        time.sleep(warm_up)
-        statuses.clear()
-        start = time.monotonic()
-        time.sleep(6)
-        return statuses.count(200) / (time.monotonic() - start)
-
-
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_one_tenant_gets_most_of_the_rate_without_affinity(site: Site, kind: str) -> None:
-    rates = []
-    for affinity in (None, "header:x-tenant"):
-        site.serve(kind, {"work": 0.1}, affinity=affinity)
-        rates.append(rate(site, 64, ["busy"]))
-    print("requests per second:", rates)
-    assert rates[1] >= 0.8 * rates[0]
+    """The tenant keeps all replicas busy at once. `make bench-affinity` measures the resulting rate."""
+    site.serve(kind, timeout=HOUR)
+    for _ in range(3):
+        with ThreadPoolExecutor(64) as threads, site.holding_replicas():
+            answers = threads.map(site.ask, ["busy"] * 64)
+            wait_until(lambda: len(list(site.directory.glob("loading-*"))) == 4, "a request in each replica")
+        assert {each["replica"] for each in answers} == set(REPLICAS)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["Single", "Batches", "Stream"])
 def test_a_flood_neither_lowers_the_rate_nor_locks_out_another_key(site: Site, kind: str) -> None:
-    site.serve(kind, {"work": 0.02, "load": 1}, timeout=3, keys=True)
-    run(3, site.send, TENANTS * 2)
-    usual, statuses = rate(site, 16, TENANTS), []
-    with Load(lambda: statuses.append(site.send(random.choice(TENANTS)).status)):
-        flooded = rate(site, 800, TENANTS, warm_up=10)
-    print("requests per second:", usual, flooded, "other key:", Counter(statuses))
-    assert flooded >= 0.8 * usual
-    assert len(statuses) - statuses.count(200) <= 2
+    """Requests that leave their replica would lower the rate, because they load models. See `make bench-affinity`."""
+    site.serve(kind, timeout=HOUR, keys=True, capacity=100)
+    site.homes()
+    homes, tenants = site.homes(), TENANTS * 20
+    with ThreadPoolExecutor(len(tenants) + 4) as threads, site.holding_replicas():
+        flood = [threads.submit(site.send, tenant, "flood") for tenant in tenants]
+        site.wait_for_arrivals(flood)
+        others = [threads.submit(site.send, tenant) for tenant in TENANTS[:4]]
+        site.wait_for_arrivals(flood + others)
+    assert {request.result().status for request in flood} == {200, 429}, "the flood has filled the queue"
+    served = [(tenant, each) for tenant, each in zip(tenants, flood, strict=True) if each.result().status == 200]
+    for tenant, request in [*served, *zip(TENANTS, others, strict=False)]:
+        assert answer_in(request.result())["replica"] == homes[tenant]

@@ -10,6 +10,8 @@ class First(Worker):
     def forward(self, data):
         if not isinstance(data, dict) or "id" not in data:
             raise ValidationError("expected an object with the key 'id'")
+        while os.path.exists(data.get("hold", "")):
+            time.sleep(0.01)
         time.sleep(data.get("sleep", float(os.environ.get("SLEEP", "0"))))
         return {**data, "first": os.getpid()}
 

@@ -12,20 +12,19 @@ from mosec import Worker, batch_key
 
 
 class Single(Worker):
-    def __init__(self, directory: str, work: float = 0.005, load: float = 0) -> None:
-        self.directory, self.work, self.load_time = Path(directory), work, load
+    def __init__(self, directory: str, work: float = 0.005) -> None:
+        self.directory, self.work = Path(directory), work
         self.model = functools.lru_cache(16)(self.load)
 
     def load(self, tenant: str) -> None:
         if tenant.startswith("bad"):
             raise OSError("the weights are damaged")
-        time.sleep(self.load_time)
 
     def answer(self, tenant: str) -> Any:
         if (self.directory / f"broken-{self.worker_id}").exists():
             raise RuntimeError("the device is lost")
         while (self.directory / f"slow-{self.worker_id}").exists():
-            (self.directory / "loading").touch()
+            (self.directory / f"loading-{self.worker_id}").touch()
             time.sleep(0.02)
         loads = self.model.cache_info().misses
         self.model(tenant)
