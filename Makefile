@@ -64,7 +64,7 @@ check: check-python check-rust check-rustdoc check-dependencies check-web ## run
 
 wheel: $(VENV)/.build ## build an optimized wheel for this machine in dist/
 	@rm -f dist/*.whl
-	@echo "== building the wheel (the first build takes several minutes)"
+	@echo "== building the wheel (the first build takes 5 to 15 minutes on two cores)"
 	$(BIN)/maturin build --release --locked -m python-worker/Cargo.toml --out dist
 
 install-wheel: wheel ## install that wheel in .venv
