@@ -180,11 +180,11 @@ impl Agent {
             warned.retain(|pid| measured.contains_key(pid));
             let running = workers.iter().filter_map(|worker| {
                 let pid = worker.pid?;
-let pool = self.pool(worker.stage)?;
+                let pool = self.pool(worker.stage)?;
                 let stage = pool.spec.stage(worker.stage.stage)?;
-let measured = *measured.get(&pid)?;
+                let measured = *measured.get(&pid)?;
                 let used = measured.usage.memory_bytes;
-let declared = stage.needs.memory;
+                let declared = stage.needs.memory;
                 if declared > 0 && used > declared && warned.insert(pid) {
                     tracing::warn!(
                         stage = %worker.stage, replica = %worker.replica, pid, used_bytes = used, declared_bytes = declared,

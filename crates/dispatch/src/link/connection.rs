@@ -111,47 +111,47 @@ async fn receive(
     let mut linked = None;
     loop {
         let frame = tokio::select! {
-                    frame = frames.next() => frame,
-                    now = check.tick() => {
-                        link.cancel_expired(now);
-                        if outdated.is_cancelled() && now >= *outdated_since.get_or_insert(now) + HANDOVER_TIME {
-                            if !std::mem::replace(has_drained, true) {
-                                registry.close_windows(id);
-                            } else if link.in_flight() == 0 {
-                                return LinkError::Closed;
-                            }
-                        }
-                        // A large frame may take longer than the limit to arrive.
-                        let previous = std::mem::replace(&mut progress, frames.progress());
-                        if progress > previous {
-                            silence = Duration::ZERO;
-                        }
-                        silence += CHECK_INTERVAL;
-                        undelivered = delivery.advance(CHECK_INTERVAL);
-                        // An agent that receives nothing ends the link at about this time. After a pause, it would still send.
-                        if silence > MAX_PAUSE || undelivered > MAX_PAUSE && silence > SILENCE_LIMIT {
-                            return LinkError::Silent(MAX_PAUSE);
-                        }
-                        let is_silent = silence.max(undelivered) > SILENCE_LIMIT;
-                        link.sender.set_silent(is_silent);
-                        if is_silent {
-                            if suspended.is_none() {
-                                tracing::warn!(node = %link.node, "node is silent, and gets no new requests");
-                                suspended = Some(registry.suspend(id, &target));
-                            }
-                            // Each check repeats this, because another node may have become ready.
-                            link.recall_requests();
-                            linked = None;
-                        } else {
-                            linked.get_or_insert_with(|| {
-                                let outages = &registry.metrics().outages;
-        let is_tcp_only = link.sender.is_tcp_only();
-                                Linked::begin(outages, &link.node, is_tcp_only, outdated.is_cancelled())
-                            });
-                        }
-                        continue;
+            frame = frames.next() => frame,
+            now = check.tick() => {
+                link.cancel_expired(now);
+                if outdated.is_cancelled() && now >= *outdated_since.get_or_insert(now) + HANDOVER_TIME {
+                    if !std::mem::replace(has_drained, true) {
+                        registry.close_windows(id);
+                    } else if link.in_flight() == 0 {
+                        return LinkError::Closed;
                     }
-                };
+                }
+                // A large frame may take longer than the limit to arrive.
+                let previous = std::mem::replace(&mut progress, frames.progress());
+                if progress > previous {
+                    silence = Duration::ZERO;
+                }
+                silence += CHECK_INTERVAL;
+                undelivered = delivery.advance(CHECK_INTERVAL);
+                // An agent that receives nothing ends the link at about this time. After a pause, it would still send.
+                if silence > MAX_PAUSE || undelivered > MAX_PAUSE && silence > SILENCE_LIMIT {
+                    return LinkError::Silent(MAX_PAUSE);
+                }
+                let is_silent = silence.max(undelivered) > SILENCE_LIMIT;
+                link.sender.set_silent(is_silent);
+                if is_silent {
+                    if suspended.is_none() {
+                        tracing::warn!(node = %link.node, "node is silent, and gets no new requests");
+                        suspended = Some(registry.suspend(id, &target));
+                    }
+                    // Each check repeats this, because another node may have become ready.
+                    link.recall_requests();
+                    linked = None;
+                } else {
+                    linked.get_or_insert_with(|| {
+                        let outages = &registry.metrics().outages;
+                        let is_tcp_only = link.sender.is_tcp_only();
+                        Linked::begin(outages, &link.node, is_tcp_only, outdated.is_cancelled())
+                    });
+                }
+                continue;
+            }
+        };
         silence = Duration::ZERO;
         let responds =
             |_: &mut _| matches!(frame, Ok(Some(_))) && undelivered <= SILENCE_LIMIT && !*has_drained;

@@ -1,4 +1,4 @@
-//! Estimates how often work fails because of its input, so that a broken service can be told from bad luck. Pure.
+//! Estimates how often work fails because of its input, to distinguish a broken service from bad luck. Pure.
 //!
 //! Agents use this for the batches of a stage, and gateways for the jobs of a route.
 

@@ -113,7 +113,7 @@ impl MemoryGuard {
         };
         victim.kill_reason.get_or_init(|| {
             let used = size.bytes >> 20;
-let limit = memory.limit >> 20;
+            let limit = memory.limit >> 20;
             format!("killed by its agent, out of memory: the worker used {used} MiB, and its container was almost full (limit: {limit} MiB)")
         });
         victim.family.kill_except_trackers();

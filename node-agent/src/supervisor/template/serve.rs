@@ -100,32 +100,32 @@ impl TemplateProcess {
                 KillOrder::TemplateWithForks
             });
             tokio::select! {
-                            request = requests.recv(), if pending.is_none() => {
-                                let Some(ForkRequest { env, fds, reply }) = request else { return Ok(()) };
-                                self.socket.request_fork(&env, fds)?;
-                                pending = Some(reply);
-            deadline = Instant::now() + FORK_TIMEOUT;
-                            }
-                            message = self.socket.receive() => match message? {
-                                TemplateMessage::Forked { pid } => {
-                                    let reply = pending.take().ok_or(io::ErrorKind::InvalidData)?;
-                                    // If the replica has stopped waiting, the fork ends because its control socket is closed.
-                                    if !reply.is_closed() {
-                                        let (sender, status) = watch::channel(None);
-                                        let _ = reply.send((pid, open_child(pid, own_pid)?, status));
-                                        forks.insert(pid, sender);
-                                    }
-                                }
-                                TemplateMessage::Ended { pid, status } => if let Some(sender) = forks.remove(&pid) {
-                                    sender.send_replace(Some(ExitStatus::from_raw(status)));
-                                },
-                                _ => return Err(io::ErrorKind::InvalidData.into()),
-                            },
-                            () = sleep_until(deadline), if pending.is_some() => {
-                                return Err(io::Error::other(format!("no fork within {FORK_TIMEOUT:?}")));
-                            }
-                            exit = self.process.wait() => return Err(io::Error::other(exit.text)),
+                request = requests.recv(), if pending.is_none() => {
+                    let Some(ForkRequest { env, fds, reply }) = request else { return Ok(()) };
+                    self.socket.request_fork(&env, fds)?;
+                    pending = Some(reply);
+                    deadline = Instant::now() + FORK_TIMEOUT;
+                }
+                message = self.socket.receive() => match message? {
+                    TemplateMessage::Forked { pid } => {
+                        let reply = pending.take().ok_or(io::ErrorKind::InvalidData)?;
+                        // If the replica has stopped waiting, the fork ends because its control socket is closed.
+                        if !reply.is_closed() {
+                            let (sender, status) = watch::channel(None);
+                            let _ = reply.send((pid, open_child(pid, own_pid)?, status));
+                            forks.insert(pid, sender);
                         }
+                    }
+                    TemplateMessage::Ended { pid, status } => if let Some(sender) = forks.remove(&pid) {
+                        sender.send_replace(Some(ExitStatus::from_raw(status)));
+                    },
+                    _ => return Err(io::ErrorKind::InvalidData.into()),
+                },
+                () = sleep_until(deadline), if pending.is_some() => {
+                    return Err(io::Error::other(format!("no fork within {FORK_TIMEOUT:?}")));
+                }
+                exit = self.process.wait() => return Err(io::Error::other(exit.text)),
+            }
         }
     }
 

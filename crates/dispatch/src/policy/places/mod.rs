@@ -8,8 +8,8 @@
 //! 3. Upstreams take turns instead if their waiting calls come from different stages, or if one has a *flood*: so many requests that they
 //!    are always the oldest. An upstream has one turn for each *lane*, which is an API key or a calling stage. Upstreams with the same
 //!    lanes form a *group*, and divide its turns.
-//! 4. Any upstream may use the places that are not reserved. Recent upstreams are told their number, less a quarter. The others assume
-//!    that only their own batches use the node. An upstream that was told 0 is always told when there is room again.
+//! 4. Any upstream may use the places that are not reserved. Recent upstreams get reports of their number, less a quarter. The others assume
+//!    that only their own batches use the node. After a report of 0, an upstream always gets another when there is room again.
 //! 5. Requests that find no place return to their upstream.
 //!
 //! `policy/targets/rooms.rs` has the side of the upstream, and `scenarios/` an example of each rule.
