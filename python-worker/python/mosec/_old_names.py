@@ -35,7 +35,11 @@ ATTEMPTS = 3
 # Names that a module had, as `current` or `old=current`. Current names are relative to `mosec`.
 _NAMES = {
     "mosec._engines.engine": ["_old_names:ATTEMPTS", "_old_names:require_env"],
-    "mosec._independent.concurrent": ["_responses.complete:to_response", "_responses.encoder:ResponseEncoder"],
+    "mosec._independent.concurrent": [
+        "_batching.forward:with_context",
+        "_responses.complete:to_response",
+        "_responses.encoder:ResponseEncoder",
+    ],
     "mosec._independent.connection": ["_responses.encoder:ResponseEncoder", "wants_single=_requests.typed:is_single"],
     "mosec._independent.independent": ["_batching.forward:Forward", "runner"],
     "mosec._independent.steps": ["_responses.complete:to_response"],
