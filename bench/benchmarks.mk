@@ -82,6 +82,9 @@ bench-release: dist/release/SHA256SUMS wheel ## compare the speed of the wheels 
 bench-first-run: ## time `make demo` and `make test` in new clones, as with FIRST_RUN_ARGS="OLD_COMMIT HEAD"
 	$(PYTHON) bench/builds/first_commands.py $(or $(FIRST_RUN_ARGS),HEAD)
 
+bench-rebuilds: ## time the builds after an edit, and `pip install .`, as with REBUILDS_ARGS="OLD_COMMIT HEAD" (needs cargo-nextest)
+	PYTHONPATH=bench/support $(PYTHON) bench/builds/rebuilds.py $(or $(REBUILDS_ARGS),HEAD)
+
 bench-soak: $(if $(MEASURE),,install-wheel) ## show the memory of each daemon during 30 minutes of random operations and faults
 	PYTHONPATH=tests/support $(PYTHON) bench/resilience/soak.py $(or $(MEASURE),$(VENV)) $(SOAK_ARGS)
 

@@ -4,7 +4,6 @@ Crates are downloaded before the clock starts. Python packages are downloaded in
 """
 
 import argparse
-import os
 import pwd
 import statistics
 import subprocess
@@ -13,17 +12,15 @@ import tempfile
 import time
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+from clones import ROOT, create_clone, default_environment, resolve
+
 LOGS = ROOT / "target/first-commands"
 ANSWER = b"recognized text:"
-# Settings of developers that would change the build or the tests.
-IGNORED = ("CARGO_PROFILE_", "CARGO_TARGET_DIR", "CARGO_INCREMENTAL", "RUSTC_WRAPPER", "MAKE", "MFLAGS", "MOSEC_")
 
 
 def run(command: list[str], clone: Path, user: pwd.struct_passwd | None, log: Path) -> tuple[float | None, float]:
     """Returns the seconds until the command prints the demo's answer, and until it ends. Exits if it fails."""
-    env = {name: value for name, value in os.environ.items() if name != "CI" and not name.startswith(IGNORED)}
-    env |= {"PIP_NO_CACHE_DIR": "1"}
+    env = default_environment() | {"PIP_NO_CACHE_DIR": "1"}
     if user:
         env = {name: value for name, value in env.items() if not name.startswith(("XDG_", "CARGO_HOME"))}
         env |= {"HOME": user.pw_dir, "USER": user.pw_name, "LOGNAME": user.pw_name}
@@ -48,9 +45,7 @@ def measure(commit: str, user: pwd.struct_passwd | None) -> tuple[float, float]:
     log.write_bytes(b"")
     with tempfile.TemporaryDirectory(prefix="mosec-") as directory:
         clone = Path(directory)
-        # With hard links, chown would also change the files of this repository.
-        subprocess.run(["git", "clone", "--quiet", "--no-hardlinks", "--no-checkout", ROOT, clone], check=True)
-        subprocess.run(["git", "checkout", "--quiet", commit], cwd=clone, check=True)
+        create_clone(commit, clone)
         if user:
             subprocess.run(["chown", "-R", f"{user.pw_uid}:{user.pw_gid}", clone], check=True)
         run(["cargo", "fetch", "--locked"], clone, user, log)
@@ -61,13 +56,6 @@ def measure(commit: str, user: pwd.struct_passwd | None) -> tuple[float, float]:
         _, test = run(["make", "--keep-going", "test"], clone, user, log)
         print(f"{commit}: `make test` took {test:.0f} s", flush=True)
     return answer, demo + test
-
-
-def resolve(name: str) -> str:
-    command = ["git", "rev-parse", "--quiet", "--verify", "--short=8", f"{name}^{{commit}}"]
-    if commit := subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True).stdout.strip():
-        return commit
-    raise argparse.ArgumentTypeError(f"{name!r} is not a commit of this repository")
 
 
 def find_user(name: str) -> pwd.struct_passwd:
