@@ -249,7 +249,7 @@ async fn serve(
     let admin_stop = CancellationToken::new();
     let admin = admin.map(|admin| {
         let admin = admin.with_health(control_plane.health());
-        tokio::spawn(
+        mosec_tasks::spawn(
             admin
                 .with_targets(control_plane.targets())
                 .run(admin_stop.clone()),

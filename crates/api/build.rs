@@ -4,18 +4,20 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let files = protox::compile(["control.proto", "raft.proto"], ["proto"])?;
+    let control = protox::compile(["control.proto"], ["proto"])?;
+    let raft = protox::compile(["raft.proto"], ["proto"])?;
     let out = std::env::var("OUT_DIR")?;
     let (mut method_paths, mut calls) = (String::new(), String::new());
-    for file in &files.file {
+    for file in control.file.iter().chain(&raft.file) {
         // Not the directory, which is new whenever an archive is unpacked.
         println!("cargo::rerun-if-changed=proto/{}", file.name());
         for service in &file.service {
             for method in &service.method {
                 let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
                 writeln!(method_paths, "    {path:?},")?;
-                if service.name() == "ControlPlane" && !method.client_streaming() {
-                    let mut messages = files.file.iter().flat_map(|file| &file.message_type);
+                let has_stream = method.client_streaming() || method.server_streaming();
+                if service.name() == "ControlPlane" && !has_stream {
+                    let mut messages = control.file.iter().flat_map(|file| &file.message_type);
                     let request = messages.find(|message| message.name() == type_name(method.input_type()));
                     let request = request.ok_or("a request is not defined")?;
                     let accessors = request.field.iter().map(|field| match field.name() {
@@ -24,12 +26,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                         _ => "",
                     });
                     let accessors: String = accessors.collect();
-                    let mut response = format!("proto::{}", type_name(method.output_type()));
-                    if method.server_streaming() {
-                        response = format!("tonic::Streaming<{response}>");
-                    }
-                    let (request, method) = (request.name(), snake_case(method.name()));
-                    writeln!(calls, "call!({request}, {method}, {response}{accessors});")?;
+                    let request = request.name();
+                    let response = type_name(method.output_type());
+                    writeln!(calls, "call!({request}, {path:?}, {response}{accessors});")?;
                 }
             }
         }
@@ -40,9 +39,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     )?;
     std::fs::write(Path::new(&out).join("calls.rs"), calls)?;
     tonic_prost_build::configure()
+        .btree_map(".")
+        .bytes(".")
+        .compile_fds(raft)?;
+    tonic_prost_build::configure()
+        // The control plane routes the calls itself: see `src/call.rs`.
+        .build_server(false)
         // Serializes labels and variables in a deterministic order, and matches the types of `mosec_types`.
         .btree_map(".")
-        .bytes(".mosec.raft.v1")
         // Avoids copies, because chunks are slices of one buffer and may be sent to several members.
         .bytes(".mosec.control.v1.BundleChunk")
         .bytes(".mosec.control.v1.BackupChunk")
@@ -52,22 +56,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             ".mosec.control.v1.SetSecretRequest",
             ".mosec.control.v1.GetSecretsResponse",
         ])
-        .compile_fds(files)?;
+        .compile_fds(control)?;
     Ok(())
 }
 
 /// Returns the name of a message without its package.
 fn type_name(path: &str) -> &str {
     path.rsplit('.').next().unwrap_or(path)
-}
-
-fn snake_case(name: &str) -> String {
-    let mut result = String::new();
-    for letter in name.chars() {
-        if letter.is_uppercase() && !result.is_empty() {
-            result.push('_');
-        }
-        result.push(letter.to_ascii_lowercase());
-    }
-    result
 }

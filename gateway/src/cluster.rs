@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 use mosec_api::{ClientConfig, ControlClient, GatewayReport, TopologyCache, renew_periodically};
 use mosec_dispatch::{DispatchMetrics, Links, Outages, Registry};
 use mosec_link::transport::{LinkSettings, QuicConnector};
+use mosec_tasks::boxed;
 use mosec_telemetry::{MetricsRegistry, register_identity, register_process};
 use mosec_tls::LiveIdentity;
 use mosec_types::load::LoadReport;
@@ -125,18 +126,18 @@ impl Service {
             .control
             .watch_topology(saved.unwrap_or_default(), &tasks, stop_tasks.clone());
         if let Some(cache) = self.topology_cache {
-            tasks.spawn(cache.save_changes(topology.clone(), stop_tasks.clone()));
+            tasks.spawn(boxed(cache.save_changes(topology.clone(), stop_tasks.clone())));
         }
         let metrics_port = Arc::new(self.metrics_port);
         let find_address = metrics_port.clone().find_address();
-        tasks.spawn(stop_tasks.clone().run_until_cancelled_owned(find_address));
+        tasks.spawn(boxed(stop_tasks.clone().run_until_cancelled_owned(find_address)));
         let operators = jobs::serve_operators(self.gateway.shared.clone(), self.control.clone());
-        tasks.spawn(stop_tasks.clone().run_until_cancelled_owned(operators));
+        tasks.spawn(boxed(stop_tasks.clone().run_until_cancelled_owned(operators)));
         let shared = self.gateway.shared.clone();
         let control = self.control.clone();
         let help = async move { shared.keys.help_other_gateways(&control).await };
-        tasks.spawn(stop_tasks.clone().run_until_cancelled_owned(help));
-        tasks.spawn(report_periodically(
+        tasks.spawn(boxed(stop_tasks.clone().run_until_cancelled_owned(help)));
+        tasks.spawn(boxed(report_periodically(
             self.control.clone(),
             metrics_port,
             self.gateway.shared.clone(),
@@ -144,14 +145,14 @@ impl Service {
             self.links.outages(),
             self.gateway.unready_stages_setter(),
             stop_tasks.clone(),
-        ));
+        )));
         if let Some((identity, dir)) = self.identity_to_renew {
-            tasks.spawn(renew_periodically(
+            tasks.spawn(boxed(renew_periodically(
                 self.control,
                 identity,
                 dir,
                 stop_tasks.clone(),
-            ));
+            )));
         }
         let result = self.gateway.run(topology, Some(self.links), stop).await;
         stop_tasks.cancel();

@@ -133,12 +133,12 @@ impl Gateway {
         let shared = self.shared.clone();
         let stop_following = closing.clone();
         topology::apply(&shared.router, &shared.keys, &topology.borrow(), None);
-        let jobs = AbortOnDropHandle::new(tokio::spawn(jobs::run(
+        let jobs = AbortOnDropHandle::new(mosec_tasks::spawn(jobs::run(
             shared.clone(),
             topology.clone(),
             stop.clone(),
         )));
-        let topology_task = tokio::spawn(async move {
+        let topology_task = mosec_tasks::spawn(async move {
             topology::follow(&shared.router, &shared.keys, topology, links, stop_following).await;
         });
         let accept = accept_connections(

@@ -48,16 +48,16 @@ impl Agent {
         evict: CancellationToken,
     ) {
         let background_tasks = [
-            tokio::spawn(self.clone().report_windows()),
-            tokio::spawn(self.clone().run_maintenance()),
-            tokio::spawn(self.clone().measure_workers()),
+            mosec_tasks::spawn(self.clone().report_windows()),
+            mosec_tasks::spawn(self.clone().run_maintenance()),
+            mosec_tasks::spawn(self.clone().measure_workers()),
         ];
         let _gpu_monitor = gpus::start_monitor(self.devices.clone(), self.gpu_metrics.clone());
         let code = self.code.clone();
         let node = self.config.node.clone();
         let python = self.config.python.clone();
         let code_task = code.map(|code| {
-            tokio::spawn(code::sync_with_topology(
+            mosec_tasks::spawn(code::sync_with_topology(
                 code,
                 node,
                 python,
@@ -71,7 +71,7 @@ impl Agent {
         let models_task = self
             .models
             .clone()
-            .map(|store| tokio::spawn(store.sync_with_topology(topology.clone())));
+            .map(|store| mosec_tasks::spawn(store.sync_with_topology(topology.clone())));
         reconcile::follow_topology(self.clone(), topology, links, stop, evict).await;
         for task in background_tasks
             .into_iter()
@@ -158,7 +158,7 @@ impl Agent {
             }
             let workers = self.workers().borrow().clone();
             let groups = workers.iter().filter_map(|worker| worker.pid).collect();
-            let measured = tokio::task::spawn_blocking(move || {
+            let measured = mosec_tasks::spawn_blocking(move || {
                 let measured = meter.measure(&groups);
                 (meter, measured)
             });

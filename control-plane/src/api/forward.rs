@@ -6,10 +6,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use mosec_api::call::{decode_response, encode_request, send_encoded};
 use mosec_api::proto::LeaderInfo;
-use mosec_api::{Call, FORWARDED_KEY, LEADER_KEY, MAX_MESSAGE_BYTES, Service, proto, with_cause};
+use mosec_api::{Call, FORWARDED_KEY, LEADER_KEY, proto, with_cause};
 use mosec_scheduler::state::{Command, Dedup, Model, Proposal, Reply};
 use mosec_types::Scope;
+use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use super::refusal::rejection_status;
@@ -131,20 +135,41 @@ impl Api {
         leader: Option<LeaderInfo>,
         request: Request<Q>,
     ) -> Result<Response<Q::Response>, Status> {
+        let request = encode_request(request);
+        decode_response(self.forward_encoded(limit, leader, Q::PATH, request).await?)
+    }
+
+    /// Like [`Api::forward_within`], for the encoded request of the method at `path`. It is compiled once for all methods.
+    fn forward_encoded(
+        &self,
+        limit: Duration,
+        leader: Option<LeaderInfo>,
+        path: &'static str,
+        request: Request<Bytes>,
+    ) -> BoxFuture<'_, Result<Response<Bytes>, Status>> {
+        let send = move |channel, request| send_encoded(channel, path, request);
+        Box::pin(self.forward_with(limit, leader, request, send))
+    }
+
+    /// Like [`Api::forward_within`], but `send` makes the call.
+    pub(super) async fn forward_with<Q, R>(
+        &self,
+        limit: Duration,
+        leader: Option<LeaderInfo>,
+        request: Request<Q>,
+        send: impl FnOnce(Channel, Request<Q>) -> BoxFuture<'static, Result<Response<R>, Status>>,
+    ) -> Result<Response<R>, Status> {
         let target = leader.clone().filter(|leader| leader.id != self.handle.member);
         let (Some(target), false) = (target, is_forwarded(&request)) else {
             return Err(not_leader(leader.as_ref()));
         };
         let channel = self.handle.peers.channel(target.id, &target.address);
         let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
-        let client = Service::new(channel)
-            .max_decoding_message_size(MAX_MESSAGE_BYTES)
-            .max_encoding_message_size(MAX_MESSAGE_BYTES);
         let caller = access::caller(&request);
         let mut request = self.forwarded(request.into_inner());
         access::revocation::name_caller(&caller, request.metadata_mut());
         let timeout = limit + CONNECT_TIMEOUT;
-        match tokio::time::timeout(timeout, Q::send(client, request)).await {
+        match tokio::time::timeout(timeout, send(channel, request)).await {
             Ok(response) => response.map_err(with_cause),
             Err(_) => Err(Status::unavailable(format!(
                 "the leader at {} did not respond in time",

@@ -66,7 +66,7 @@ pub(super) async fn change(api: &Api, mut request: Request<proto::ChangeJobsRequ
     };
     let api = api.clone();
     // In a task, so that the change is also recorded if its user stops waiting.
-    let work = tokio::spawn(async move {
+    let work = mosec_tasks::spawn(async move {
         let mut response = relay(&api, task, request).await?;
         if let Some(action) = response.get_mut().change.take()
             && record(&api, &message.by, action.clone()).await.is_err()

@@ -14,6 +14,7 @@ mod pipelines;
 mod read_timeout;
 mod refusal;
 pub(crate) mod reports;
+pub(crate) mod routing;
 mod secrets;
 mod service;
 mod spec;

@@ -31,7 +31,7 @@ pub(super) fn with_read_timeout<T: Send + 'static>(
 ) -> ReplyStream<T> {
     let (sender, receiver) = mpsc::channel(BUFFERED_MESSAGES);
     let (end, result) = oneshot::channel();
-    let task = tokio::spawn(async move {
+    let task = mosec_tasks::spawn(async move {
         let outcome = tokio::select! {
             outcome = send_all(messages, sender) => outcome,
             status = cancelled => Err(status),

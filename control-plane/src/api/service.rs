@@ -1,30 +1,38 @@
 //! All calls of the API, and their handlers.
 
 use mosec_api::Call;
-use mosec_api::proto::control_plane_server::ControlPlane;
+use mosec_api::call::{decode_request, encode_response};
 use mosec_api::proto::*;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
+use tonic_prost::ProstCodec;
+use tower::service_fn;
 
 use super::forward::set_user;
-use super::{
-    Api, ReplyStream, cluster, credentials, jobs, limited, logs, pipelines, reports, secrets, watch,
-};
+use super::routing::{Handler, server};
+use super::{Api, cluster, credentials, jobs, limited, logs, pipelines, reports, secrets, watch};
+
+/// Returns the handler that passes the decoded `$request` to `$function`.
+macro_rules! unary {
+    ($request:ty, $function:path) => {
+        Handler::Unary(|api, request| {
+            Box::pin(async move {
+                let request = decode_request::<$request>(request)?;
+                let response = $function(&api, request).await?;
+                Ok(encode_response::<<$request as Call>::Response>(response))
+            })
+        })
+    };
+}
 
 macro_rules! service {
     (
         on_leader { $($call:ident($message:ty) = $on_leader:path;)* }
         on_leader_in_scope { $($scoped:ident($scoped_message:ty) = $in_scope:path;)* }
-        on_any_member { $($other:ident($request:ty) -> $response:ty = $on_any_member:path;)* }
+        on_any_member { $($request:ty = $on_any_member:path;)* }
+        with_stream { $($kind:ident($method:literal) = $with_stream:path;)* }
     ) => {
-        #[tonic::async_trait]
-        impl ControlPlane for Api {
-            type BackupStream = ReplyStream<BackupChunk>;
-            type GetBundleStream = ReplyStream<BundleChunk>;
-            type HeartbeatStream = ReplyStream<HeartbeatReply>;
-            type LogsStream = ReplyStream<LogsReply>;
-            type WatchTopologyStream = ReplyStream<TopologyUpdate>;
-
-            $(async fn $call(
+        impl Api {
+            $(pub(super) async fn $call(
                 &self,
                 mut request: Request<$message>,
             ) -> Result<Response<<$message as Call>::Response>, Status> {
@@ -44,10 +52,22 @@ macro_rules! service {
                 hide_other_pipelines(response.get_mut());
                 Ok(response)
             })*
+        }
 
-            $(async fn $other(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
-                $on_any_member(self, request).await
-            })*
+        /// Returns the handler of the method at `path`.
+        pub(super) fn handler(path: &str) -> Option<Handler> {
+            Some(match path {
+                $(<$message>::PATH => unary!($message, Api::$call),)*
+                $(<$scoped_message>::PATH => unary!($scoped_message, Api::$scoped),)*
+                $(<$request>::PATH => unary!($request, $on_any_member),)*
+                $(concat!("/mosec.control.v1.ControlPlane/", $method) => Handler::Streaming(|api, request| {
+                    Box::pin(async move {
+                        let service = service_fn(|request| $with_stream(&api, request));
+                        server(ProstCodec::default()).$kind(service, request).await
+                    })
+                }),)*
+                _ => return None,
+            })
         }
     };
 }
@@ -101,30 +121,33 @@ service! {
     }
     // These handlers get the whole request, and decide themselves which member responds.
     on_any_member {
-        put_bundle(Streaming<BundleChunk>) -> PutBundleResponse = pipelines::bundles::put;
-        has_bundle(HasBundleRequest) -> HasBundleResponse = pipelines::bundles::has;
-        get_bundle(GetBundleRequest) -> ReplyStream<BundleChunk> = pipelines::bundles::get;
-        get_secrets(GetSecretsRequest) -> GetSecretsResponse = secrets::values::get;
+        HasBundleRequest = pipelines::bundles::has;
+        GetSecretsRequest = secrets::values::get;
 
-        register_node(RegisterNodeRequest) -> RegisterNodeResponse = cluster::nodes::register;
-        leave(LeaveRequest) -> LeaveResponse = cluster::nodes::leave;
-        list_members(ListMembersRequest) -> ListMembersResponse = cluster::members::list;
-        backup(BackupRequest) -> ReplyStream<BackupChunk> = cluster::backup::create;
-        report_history(ReportHistoryRequest) -> ReportHistoryResponse = cluster::history::report;
-        accept_history(AcceptHistoryRequest) -> AcceptHistoryResponse = cluster::history::accept;
+        RegisterNodeRequest = cluster::nodes::register;
+        LeaveRequest = cluster::nodes::leave;
+        ListMembersRequest = cluster::members::list;
+        ReportHistoryRequest = cluster::history::report;
+        AcceptHistoryRequest = cluster::history::accept;
 
-        join(JoinRequest) -> Certified = credentials::join::join;
-        renew(RenewRequest) -> Certified = credentials::renew::renew;
-        who_am_i(WhoAmIRequest) -> WhoAmIResponse = credentials::identities::who_am_i;
-        install_authority(AuthorityKey) -> InstallAuthorityResponse = credentials::rotation::install;
-        report_authorities(AuthorityReport) -> AuthorityAck = credentials::rotation::report;
+        JoinRequest = credentials::join::join;
+        RenewRequest = credentials::renew::renew;
+        WhoAmIRequest = credentials::identities::who_am_i;
+        AuthorityKey = credentials::rotation::install;
+        AuthorityReport = credentials::rotation::report;
 
-        heartbeat(Streaming<HeartbeatRequest>) -> ReplyStream<HeartbeatReply> = reports::heartbeat::respond;
-        report_traffic(TrafficReport) -> TrafficAck = reports::traffic::report;
-        watch_topology(WatchTopologyRequest) -> ReplyStream<TopologyUpdate> = watch::follow;
-        logs(LogsRequest) -> ReplyStream<LogsReply> = logs::stream_to_client;
-        send_logs(Streaming<LogsChunk>) -> SendLogsResponse = logs::receive_from_agent;
-        read_jobs(ReadJobsRequest) -> JobsResponse = jobs::read;
-        change_jobs(ChangeJobsRequest) -> JobsResponse = jobs::change;
+        TrafficReport = reports::traffic::report;
+        ReadJobsRequest = jobs::read;
+        ChangeJobsRequest = jobs::change;
+    }
+    // As above, for calls in which the client, the server or both send a stream.
+    with_stream {
+        client_streaming("PutBundle") = pipelines::bundles::put;
+        server_streaming("GetBundle") = pipelines::bundles::get;
+        server_streaming("Backup") = cluster::backup::create;
+        streaming("Heartbeat") = reports::heartbeat::respond;
+        server_streaming("WatchTopology") = watch::follow;
+        server_streaming("Logs") = logs::stream_to_client;
+        client_streaming("SendLogs") = logs::receive_from_agent;
     }
 }

@@ -169,7 +169,7 @@ impl Bundles {
         work: impl FnOnce(&dyn BundleStore) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, Status> {
         let store = self.0.store.clone();
-        let done = tokio::task::spawn_blocking(move || work(&*store)).await;
+        let done = mosec_tasks::spawn_blocking(move || work(&*store)).await;
         match done {
             Ok(Ok(value)) => Ok(value),
             Ok(Err(error @ StoreError::Hash { .. })) => Err(Status::invalid_argument(error.to_string())),

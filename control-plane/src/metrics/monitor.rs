@@ -150,7 +150,7 @@ impl Monitor {
 
     async fn update_store_size(&self) {
         let log = self.log.clone();
-        match tokio::task::spawn_blocking(move || log.disk_bytes()).await {
+        match mosec_tasks::spawn_blocking(move || log.disk_bytes()).await {
             Ok(Ok(bytes)) => self.metrics.store_bytes.set(saturating_i64(bytes)),
             Ok(Err(error)) => tracing::warn!(%error, "failed to read the size of the log store"),
             Err(error) => tracing::warn!(%error, "failed to read the size of the log store"),

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use mosec_api::proto::control_plane_server::ControlPlaneServer;
 use mosec_api::raft::raft_server::RaftServer;
 use mosec_api::{ClientConfig, ControlClient, EndpointError, MAX_MESSAGE_BYTES};
 use mosec_scheduler::state::Model;
@@ -37,6 +36,7 @@ use crate::api::credentials::join::MAX_JOINS;
 use crate::api::jobs::JobTasks;
 use crate::api::logs::relay::Relay;
 use crate::api::reports::waiting_keys::WaitingKeys;
+use crate::api::routing::ApiService;
 use crate::api::watch::cache::WatchCache;
 use crate::backup;
 use crate::bundles::Bundles;
@@ -347,7 +347,7 @@ async fn open_storage(
         member: config.member,
     };
     let (data_dir, formats) = (config.data_dir.clone(), config.formats);
-    tokio::task::spawn_blocking(move || {
+    mosec_tasks::spawn_blocking(move || {
         let (kv, snapshots) = match data_dir {
             Some(dir) => open_files(&dir)?,
             None => (
@@ -372,7 +372,7 @@ async fn open_bundles(config: &Config) -> Result<Arc<dyn BundleStore>, BuildErro
     let Some(dir) = config.data_dir.clone() else {
         return Ok(Arc::new(MemoryBundles::default()));
     };
-    let opened = tokio::task::spawn_blocking(move || BundleFiles::open(&dir.join("bundles"))).await?;
+    let opened = mosec_tasks::spawn_blocking(move || BundleFiles::open(&dir.join("bundles"))).await?;
     Ok(Arc::new(opened?))
 }
 
@@ -424,9 +424,7 @@ fn router(api: Api, raft: RaftService) -> Router<Stack<AccessLayer, NoLayer>> {
         .http2_keepalive_interval(Some(PING_INTERVAL))
         .http2_keepalive_timeout(Some(PING_TIMEOUT))
         .max_concurrent_streams(MAX_STREAMS);
-    let api = ControlPlaneServer::new(api)
-        .max_decoding_message_size(MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(MAX_MESSAGE_BYTES);
+    let api = ApiService(Arc::new(api));
     let raft = RaftServer::new(raft)
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);

@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, TryFutureExt as _};
 use mosec_api::renew_periodically;
 use mosec_scheduler::state::FormatError;
+use mosec_tasks::boxed;
 use mosec_tls::TlsError;
 use openraft::BasicNode;
 use openraft::error::{InitializeError, RaftError};
@@ -68,16 +69,16 @@ impl ControlPlane {
             .router
             .serve_with_incoming_shutdown(incoming, shutdown_requested);
         let mut tasks = JoinSet::new();
-        tasks.spawn(async move { serving.await.map_err(RunError::from) });
-        tasks.spawn(keeper::run(self.api, certificates).map(Ok));
+        tasks.spawn(boxed(async move { serving.await.map_err(RunError::from) }));
+        tasks.spawn(boxed(keeper::run(self.api, certificates).map(Ok)));
         let (reconciler, token) = (self.reconciler, shutdown.clone());
-        tasks.spawn(async move {
+        tasks.spawn(boxed(async move {
             reconciler.run(token.clone()).await;
             // The loop also ends if Raft stops. The monitor then stops the member and reports the reason.
             token.cancelled().await;
             Ok(())
-        });
-        tasks.spawn(self.bundle_reconciler.run(shutdown.clone()).map(Ok));
+        }));
+        tasks.spawn(boxed(self.bundle_reconciler.run(shutdown.clone()).map(Ok)));
         let (cluster_id, describer) = (self.others.cluster_id.clone(), self.others.describer.clone());
         let upgrade = format_upgrade::run(
             handle.clone(),
@@ -86,30 +87,30 @@ impl ControlPlane {
             describer,
             shutdown.clone(),
         );
-        tasks.spawn(upgrade.map(Ok));
-        tasks.spawn(finish_changes(handle.clone(), shutdown.clone()).map(Ok));
+        tasks.spawn(boxed(upgrade.map(Ok)));
+        tasks.spawn(boxed(finish_changes(handle.clone(), shutdown.clone()).map(Ok)));
         let leader_contact = self.inbox.leader_contact.clone();
         let (cluster_id, describer) = (self.others.cluster_id.clone(), self.others.describer.clone());
         let token = shutdown.clone();
-        tasks.spawn(async move {
+        tasks.spawn(boxed(async move {
             tokio::select! {
                 () = token.cancelled() => Ok(()),
                 () = wait_until_removed(&handle, &cluster_id, &describer, &leader_contact) => {
                     Err(RunError::Removed(member))
                 }
             }
-        });
-        tasks.spawn(self.monitor.run(shutdown.clone()).map_err(RunError::Raft));
+        }));
+        tasks.spawn(boxed(self.monitor.run(shutdown.clone()).map_err(RunError::Raft)));
         let ((watch_cache, model), token) = (self.watch_cache, shutdown.clone());
-        tasks.spawn(async move {
+        tasks.spawn(boxed(async move {
             watch_cache.run(model, token.clone()).await;
             token.cancelled().await;
             Ok(())
-        });
+        }));
         if let (Some(identity), Some((client, dir))) = (identity, self.renewal) {
             let renewal_client = client.clone();
             let token = shutdown.clone();
-            tasks.spawn(async move {
+            tasks.spawn(boxed(async move {
                 tokio::select! {
                     () = renew_periodically(client, identity, dir, token) => {}
                     // The client starts with the configured addresses. Members may have been added or removed
@@ -122,27 +123,29 @@ impl ControlPlane {
                     } => {}
                 }
                 Ok(())
-            });
+            }));
         }
-        tasks.spawn(election::run(self.inbox.clone(), member, self.heartbeat, shutdown.clone()).map(Ok));
+        tasks.spawn(boxed(
+            election::run(self.inbox.clone(), member, self.heartbeat, shutdown.clone()).map(Ok),
+        ));
         let unsupported_format = self.inbox.unsupported_format.clone();
         let token = shutdown.clone();
-        tasks.spawn(async move {
+        tasks.spawn(boxed(async move {
             tokio::select! {
                 () = token.cancelled() => Ok(()),
                 why = unsupported_format.wait() => Err(why.into()),
             }
-        });
+        }));
         let (inbox, others, token) = (self.inbox, self.others, shutdown.clone());
         let bootstrap_members = self.bootstrap_members;
-        tasks.spawn(async move {
+        tasks.spawn(boxed(async move {
             recovery::run(&inbox.recovery, &inbox.raft, &log, others, &token).await;
             if let Some(members) = bootstrap_members.filter(|_| inbox.recovery.is_in_sync()) {
                 bootstrap(&inbox.raft, members).await?;
             }
             token.cancelled().await;
             Ok(())
-        });
+        }));
         let mut result = tokio::select! {
             () = stop.cancelled() => Ok(()),
             Some(finished) = tasks.join_next() => finished.map_err(RunError::from).flatten(),

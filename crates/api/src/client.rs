@@ -7,17 +7,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures_util::future::select_ok;
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, select_ok};
 use mosec_tls::{Identity, LiveIdentity};
 use parking_lot::Mutex;
 use rand::Rng;
 use rand::seq::IndexedRandom as _;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
+use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
-use crate::call::{Call, Service};
-use crate::constants::{LEADER_KEY, MAX_MESSAGE_BYTES, REVOKED_KEY};
+use crate::call::{Call, Service, decode, encode, send_encoded, streaming_client};
+use crate::constants::{LEADER_KEY, REVOKED_KEY};
 use crate::endpoint::{CONNECT_TIMEOUT, Channels, EndpointError};
 use crate::generated::proto;
 
@@ -73,6 +75,13 @@ pub enum ControlError {
 }
 
 impl ControlError {
+    pub(super) fn rejected(status: &Status) -> Self {
+        Self::Rejected {
+            code: status.code(),
+            message: status.message().to_owned(),
+        }
+    }
+
     /// Waits until a loop that polls the leader should call again. An unavailable control plane has already delayed the call.
     pub async fn pause_polling(&self) {
         // Members of earlier releases reject calls that they do not know, and log each attempt.
@@ -150,9 +159,13 @@ impl ControlClient {
 
     /// Sends `request` to the members in turn until one completes it or the time limit of the call expires.
     pub(super) async fn call<Q: Call>(&self, request: Q) -> Result<Q::Response, ControlError> {
+        self.call_within(self.default_limits(), request).await
+    }
+
+    /// Returns the time limits for one attempt and for all attempts.
+    pub(super) fn default_limits(&self) -> (Duration, Duration) {
         let config = &self.shared.config;
-        let limits = (config.attempt_timeout, config.call_timeout);
-        self.call_within(limits, request).await
+        (config.attempt_timeout, config.call_timeout)
     }
 
     /// Like `call`, but with time limits for one attempt and for all attempts.
@@ -161,7 +174,19 @@ impl ControlClient {
         limits: (Duration, Duration),
         request: Q,
     ) -> Result<Q::Response, ControlError> {
-        self.call_with(limits, request, Q::send).await
+        let response = self.call_encoded(limits, Q::PATH, encode(&request)).await?;
+        decode(response).map_err(|status| ControlError::rejected(&status))
+    }
+
+    /// Like `call_within`, for the encoded request of the method at `path`. It is compiled once for all methods.
+    fn call_encoded(
+        &self,
+        limits: (Duration, Duration),
+        path: &'static str,
+        request: Bytes,
+    ) -> BoxFuture<'_, Result<Bytes, ControlError>> {
+        let send = move |channel, request| send_encoded(channel, path, request);
+        Box::pin(self.call_with(limits, request, send))
     }
 
     /// Like `call_within`, but `send` makes each attempt.
@@ -173,7 +198,7 @@ impl ControlClient {
     ) -> Result<R, ControlError>
     where
         Q: Clone,
-        F: Fn(Service, Request<Q>) -> Fut,
+        F: Fn(Channel, Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
         let config = &self.shared.config;
@@ -186,7 +211,7 @@ impl ControlClient {
             let target = members.next();
             let left = deadline.saturating_duration_since(Instant::now());
             let limit = left.min(attempt_timeout);
-            let sent = send(self.service(&target), Request::new(request.clone()));
+            let sent = send(self.channel(&target), Request::new(request.clone()));
             let (status, is_response) = match tokio::time::timeout(limit, sent).await {
                 Ok(Ok(response)) => {
                     self.set_preferred(Some(target));
@@ -203,10 +228,7 @@ impl ControlClient {
                 }
             };
             if !is_retryable(status.code()) {
-                return Err(ControlError::Rejected {
-                    code: status.code(),
-                    message: status.message().to_owned(),
-                });
+                return Err(ControlError::rejected(&status));
             }
             match is_response {
                 true => last_error = Some(format!("{target} responded: {}", status.message())),
@@ -289,15 +311,16 @@ impl ControlClient {
 
     /// Returns a gRPC client for `address`, which must be configured or checked with `is_valid_address`.
     pub(super) fn service(&self, address: &str) -> Service {
+        streaming_client(self.channel(address))
+    }
+
+    fn channel(&self, address: &str) -> Channel {
         let mut channels = self.shared.channels.lock();
         let first = &self.shared.config.endpoints[0];
-        let channel = channels
+        channels
             .get(address)
             .or_else(|_| channels.get(first))
-            .expect("`new` has checked the configured endpoints and their TLS configuration");
-        Service::new(channel)
-            .max_decoding_message_size(MAX_MESSAGE_BYTES)
-            .max_encoding_message_size(MAX_MESSAGE_BYTES)
+            .expect("`new` has checked the configured endpoints and their TLS configuration")
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::Stream;
+use futures_util::future::BoxFuture;
 use mosec_types::feature::Feature;
 use mosec_types::load::LoadReport;
 use mosec_types::peers::Peers;
@@ -150,15 +151,17 @@ impl ControlClient {
     /// # Errors
     ///
     /// Returns an error if the control plane rejects the node, or if another agent has registered with the same name.
-    pub async fn run_heartbeats(
+    pub fn run_heartbeats(
         &self,
         heartbeats: Heartbeats,
         cancel: CancellationToken,
-    ) -> Result<(), HeartbeatError> {
-        tokio::select! {
-            result = self.register_and_send(heartbeats) => result,
-            () = cancel.cancelled() => Ok(()),
-        }
+    ) -> BoxFuture<'_, Result<(), HeartbeatError>> {
+        Box::pin(async move {
+            tokio::select! {
+                result = self.register_and_send(heartbeats) => result,
+                () = cancel.cancelled() => Ok(()),
+            }
+        })
     }
 
     async fn register_and_send(&self, mut heartbeats: Heartbeats) -> Result<(), HeartbeatError> {

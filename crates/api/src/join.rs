@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use futures_util::future::BoxFuture;
 use mosec_tls::{Authorities, Identity, JoinToken, PendingKey, Role, TlsError};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Request, Status};
@@ -76,8 +77,11 @@ pub enum JoinError {
 ///
 /// The private key is generated here and never sent. It is saved before the token is used, so that an interrupted
 /// start can be repeated: the control plane accepts a used token again if the key is the same.
-pub async fn load_or_join(target: &JoinTarget<'_>, token: Option<&str>) -> Result<Identity, JoinError> {
-    load_or_join_with_progress(target, token, &mut |_| {}).await
+pub fn load_or_join<'a>(
+    target: &'a JoinTarget<'a>,
+    token: Option<&'a str>,
+) -> BoxFuture<'a, Result<Identity, JoinError>> {
+    Box::pin(async move { load_or_join_with_progress(target, token, &mut |_| {}).await })
 }
 
 /// Like [`load_or_join`], but calls `report_progress` with messages for the user: first the addresses of the members,

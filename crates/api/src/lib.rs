@@ -3,7 +3,7 @@
 //! Gateways, agents and `mosectl` use [`ControlClient`]. The control plane implements the services in
 //! [`proto`] and [`raft`].
 
-mod call;
+pub mod call;
 mod calls;
 mod checksum;
 mod client;
@@ -17,7 +17,7 @@ mod renew;
 mod topology_cache;
 mod watch;
 
-pub use call::{Call, Service};
+pub use call::{Call, Service, streaming_client};
 pub use calls::backup::BackupStream;
 pub use calls::bundles::{BUNDLE_CALL_TIMEOUT, BUNDLE_TIMEOUT, bundle_chunks, collect_bundle};
 pub use calls::credentials::{LIMITED_ROLE_REMARK, NEVER_MS, TokenSpec};

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use futures_util::future::BoxFuture;
 use mosec_tls::{Identity, LiveIdentity, PendingKey, Renewal, TlsError};
 use mosec_types::text::with_causes;
 use rand::Rng as _;
@@ -60,20 +61,22 @@ impl ControlClient {
 /// the certificate authority. Runs until `cancel` is cancelled.
 ///
 /// Saves each new certificate in `dir` before new connections use it. Existing connections are not affected.
-pub async fn renew_periodically(
+pub fn renew_periodically(
     client: ControlClient,
     identity: LiveIdentity,
     dir: PathBuf,
     cancel: CancellationToken,
-) {
-    let renewer = Renewer {
-        saved_ca_pem: None,
-        jitter: rand::rng().random(),
-        client,
-        identity,
-        dir,
-    };
-    cancel.run_until_cancelled(renewer.run()).await;
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let renewer = Renewer {
+            saved_ca_pem: None,
+            jitter: rand::rng().random(),
+            client,
+            identity,
+            dir,
+        };
+        cancel.run_until_cancelled(renewer.run()).await;
+    })
 }
 
 /// Keeps an identity and its directory up to date.
@@ -139,7 +142,7 @@ impl Renewer {
         let (current, dir) = (self.identity.current(), self.dir.clone());
         let ca_pem = Some(current.ca_pem().to_owned());
         if self.saved_ca_pem != ca_pem {
-            tokio::task::spawn_blocking(move || current.save_authorities(&dir)).await??;
+            mosec_tasks::spawn_blocking(move || current.save_authorities(&dir)).await??;
             self.saved_ca_pem = ca_pem;
         }
         Ok(())
@@ -149,18 +152,18 @@ impl Renewer {
 async fn try_renew(client: &ControlClient, identity: &LiveIdentity, dir: &Path) -> Result<(), RenewError> {
     // Processes that share the directory also share its renewals.
     let (current, shared_dir) = (identity.current(), dir.to_owned());
-    if let Ok(stored) = tokio::task::spawn_blocking(move || Identity::load(&shared_dir)).await?
+    if let Ok(stored) = mosec_tasks::spawn_blocking(move || Identity::load(&shared_dir)).await?
         && stored.certificate().claims.lineage > current.certificate().claims.lineage
     {
         return Ok(identity.replace(stored)?);
     }
     // Only the newest key may renew. If the response is lost, the next attempt must therefore ask for the same key.
     let (current, key_dir) = (identity.current(), dir.to_owned());
-    let key = tokio::task::spawn_blocking(move || PendingKey::for_renewal(&key_dir, &current)).await??;
+    let key = mosec_tasks::spawn_blocking(move || PendingKey::for_renewal(&key_dir, &current)).await??;
     let next = client.renew(key).await?;
     identity.current().check_successor(&next)?;
     let (saved, dir) = (next.clone(), dir.to_owned());
-    tokio::task::spawn_blocking(move || saved.save(&dir)).await??;
+    mosec_tasks::spawn_blocking(move || saved.save(&dir)).await??;
     let expiry = next.validity().not_after;
     let left = expiry.duration_since(SystemTime::now()).unwrap_or_default();
     tracing::info!(identity = %next.peer(), valid_for_s = left.as_secs(), "certificate renewed");

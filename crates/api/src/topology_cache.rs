@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use futures_util::future::BoxFuture;
 use mosec_files::durable;
 use mosec_tls::LiveIdentity;
 use mosec_types::Topology;
@@ -95,9 +96,9 @@ impl TopologyCache {
         self,
         mut topology: watch::Receiver<Arc<Topology>>,
         stop: CancellationToken,
-    ) -> impl Future<Output = ()> + Send {
+    ) -> BoxFuture<'static, ()> {
         let saved = topology.borrow_and_update().clone();
-        self.save_changes_since(saved, topology, stop)
+        Box::pin(self.save_changes_since(saved, topology, stop))
     }
 
     async fn save_changes_since(
@@ -129,7 +130,7 @@ impl TopologyCache {
     /// Saves a topology and returns whether this succeeded. Does not log a failure if the previous attempt failed, too.
     async fn save(&self, topology: Arc<Topology>, previous_succeeded: bool) -> bool {
         let this = self.clone();
-        let result = tokio::task::spawn_blocking(move || this.write(&topology)).await;
+        let result = mosec_tasks::spawn_blocking(move || this.write(&topology)).await;
         let error = match result {
             Ok(Ok(())) => return true,
             Ok(Err(error)) => error.to_string(),

@@ -185,7 +185,7 @@ impl ControlClient {
                 None if !update.members.is_empty() => {
                     self.update_members(update.members);
                     // The task needs no owner, because it has a time limit.
-                    tokio::spawn(self.clone().detect_forwarding(target.to_owned()));
+                    mosec_tasks::spawn(self.clone().detect_forwarding(target.to_owned()));
                     continue;
                 }
                 None => {

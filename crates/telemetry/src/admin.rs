@@ -73,38 +73,40 @@ impl Admin {
     }
 
     /// Serves requests until `stop` is cancelled, then closes all connections.
-    pub async fn run(self, stop: CancellationToken) {
-        let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-        loop {
-            let stream = tokio::select! {
-                () = stop.cancelled() => return,
-                accepted = self.listener.accept() => match accepted {
-                    Ok((stream, _)) => stream,
-                    Err(error) => {
-                        // Usually the process has no free file descriptors. Waits for some to be closed.
-                        tracing::warn!(%error, "admin endpoint cannot accept connections");
-                        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-                        continue;
+    pub fn run(self, stop: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+            loop {
+                let stream = tokio::select! {
+                    () = stop.cancelled() => return,
+                    accepted = self.listener.accept() => match accepted {
+                        Ok((stream, _)) => stream,
+                        Err(error) => {
+                            // Usually the process has no free file descriptors. Waits for some to be closed.
+                            tracing::warn!(%error, "admin endpoint cannot accept connections");
+                            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+                            continue;
+                        }
+                    },
+                };
+                let Ok(permit) = permits.clone().try_acquire_owned() else {
+                    continue;
+                };
+                let (metrics, check) = (self.metrics.clone(), self.check.clone());
+                let (targets, stop) = (self.targets.clone(), stop.clone());
+                mosec_tasks::spawn(async move {
+                    let service = service_fn(|request| respond(request, &metrics, &check, targets.as_ref()));
+                    let connection = hyper::server::conn::http1::Builder::new()
+                        .timer(TokioTimer::new())
+                        .serve_connection(TokioIo::new(stream), service);
+                    tokio::select! {
+                        _ = connection => {}
+                        () = stop.cancelled() => {}
                     }
-                },
-            };
-            let Ok(permit) = permits.clone().try_acquire_owned() else {
-                continue;
-            };
-            let (metrics, check) = (self.metrics.clone(), self.check.clone());
-            let (targets, stop) = (self.targets.clone(), stop.clone());
-            tokio::spawn(async move {
-                let service = service_fn(|request| respond(request, &metrics, &check, targets.as_ref()));
-                let connection = hyper::server::conn::http1::Builder::new()
-                    .timer(TokioTimer::new())
-                    .serve_connection(TokioIo::new(stream), service);
-                tokio::select! {
-                    _ = connection => {}
-                    () = stop.cancelled() => {}
-                }
-                drop(permit);
-            });
-        }
+                    drop(permit);
+                });
+            }
+        })
     }
 }
 

@@ -75,7 +75,7 @@ impl AccessLog {
     pub(crate) async fn flush(&self) {
         let Some(output) = self.0.clone() else { return };
         // This fails only if the runtime stops. Dropping the output then flushes it.
-        let _ = tokio::task::spawn_blocking(move || output.flush()).await;
+        let _ = mosec_tasks::spawn_blocking(move || output.flush()).await;
     }
 }
 

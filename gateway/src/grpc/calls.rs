@@ -234,7 +234,7 @@ async fn compute<T: Send + 'static>(
     if bytes <= MAX_INLINE_BYTES {
         return work();
     }
-    tokio::task::spawn_blocking(work)
+    mosec_tasks::spawn_blocking(work)
         .await
         .or(Err(ErrorCode::Internal))?
 }

@@ -45,8 +45,8 @@ pub(crate) async fn run(
     }
     let store = job_store.open();
     let _tasks = [
-        tokio::spawn(bulk::run(shared.clone(), store.clone())),
-        tokio::spawn(webhooks::run(shared.clone(), store.clone())),
+        mosec_tasks::spawn(bulk::run(shared.clone(), store.clone())),
+        mosec_tasks::spawn(webhooks::run(shared.clone(), store.clone())),
     ]
     .map(AbortOnDropHandle::new);
     tokio::select! {

@@ -89,7 +89,7 @@ pub(super) async fn run(shared: Arc<Shared>, store: Store) {
 }
 
 async fn create_client() -> anyhow::Result<Client> {
-    Ok(tokio::task::spawn_blocking(|| Client::new(&Trust::System)).await??)
+    Ok(mosec_tasks::spawn_blocking(|| Client::new(&Trust::System)).await??)
 }
 
 /// Calls the webhooks of one receiver.

@@ -70,7 +70,7 @@ impl Tls {
             tokio::time::sleep(POLL_INTERVAL).await;
             let paths = self.paths.clone();
             let read = move || paths.read().map_err(|error| format!("{error:#}"));
-            let Ok(contents) = tokio::task::spawn_blocking(read).await else {
+            let Ok(contents) = mosec_tasks::spawn_blocking(read).await else {
                 continue;
             };
             let Some(changed) = changes.record(contents) else {

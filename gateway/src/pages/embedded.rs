@@ -47,6 +47,6 @@ impl EmbeddedPage {
 /// Decompresses a page on another thread, because it takes some milliseconds.
 async fn decompress(gzip: &'static [u8]) -> Result<Bytes, ErrorCode> {
     let work = move || compression::decompress(ContentCoding::Gzip, gzip, MAX_PAGE_BYTES);
-    let result = tokio::task::spawn_blocking(work).await;
+    let result = mosec_tasks::spawn_blocking(work).await;
     result.map_err(|_| ErrorCode::Internal)?
 }

@@ -20,7 +20,7 @@ pub(crate) async fn run<T: Send + 'static>(
     if body.len() <= MAX_INLINE_BYTES {
         return Ok(work(&body));
     }
-    tokio::task::spawn_blocking(move || work(&body))
+    mosec_tasks::spawn_blocking(move || work(&body))
         .await
         .map_err(|_| ErrorCode::Internal)
 }

@@ -45,7 +45,7 @@ pub(super) async fn prepare_stages(
                     || keep_prepared(agent.clone(), deployment.spec.clone(), key, preparations.clone());
                 tasks
                     .entry(key)
-                    .or_insert_with(|| AbortOnDropHandle::new(tokio::spawn(task())));
+                    .or_insert_with(|| AbortOnDropHandle::new(mosec_tasks::spawn(task())));
             }
         }
     }

@@ -19,6 +19,7 @@ use mosec_provision::code::{CodeStore, FetchBundle};
 use mosec_provision::isolation::Isolation;
 use mosec_provision::model_files::{ModelStore, ModelStoreConfig};
 use mosec_provision::secrets::{FetchSecrets, FilesRoot, NodeKey, SecretError, SecretStore};
+use mosec_tasks::boxed;
 use mosec_telemetry::{Admin, register_identity, register_process};
 use mosec_tls::{LiveIdentity, Role};
 use mosec_types::reach::MAX_UNREACHABLE;
@@ -226,7 +227,7 @@ impl Service {
         let has_saved_topology = saved_topology.version > 0;
         let topology = control.watch_topology(saved_topology, &tasks, done.clone());
         if let Some(cache) = self.topology_cache {
-            tasks.spawn(cache.save_changes(topology.clone(), done.clone()));
+            tasks.spawn(boxed(cache.save_changes(topology.clone(), done.clone())));
         }
         let departure = self.leave_timeout.map(|timeout| Departure {
             control: control.clone(),
@@ -241,11 +242,11 @@ impl Service {
             Some(departure) => {
                 let stop = CancellationToken::new();
                 let stopper = stop.clone();
-                tasks.spawn(stop.clone().run_until_cancelled_owned(async move {
+                tasks.spawn(boxed(stop.clone().run_until_cancelled_owned(async move {
                     signal.cancelled().await;
                     departure.move_replicas().await;
                     stopper.cancel();
-                }));
+                })));
                 stop
             }
             None => signal,
@@ -260,21 +261,26 @@ impl Service {
                 let has_registered = acknowledged.borrow().is_some();
                 check_health(has_registered, has_saved_topology, stop.is_cancelled())
             };
-            tasks.spawn(admin.with_health(check).run(done.clone()));
+            tasks.spawn(boxed(admin.with_health(check).run(done.clone())));
         }
         if let Some((identity, dir)) = self.identity_to_renew {
-            tasks.spawn(renew_periodically(control.clone(), identity, dir, done.clone()));
+            tasks.spawn(boxed(renew_periodically(
+                control.clone(),
+                identity,
+                dir,
+                done.clone(),
+            )));
         }
         let (log_requests, received_log_requests) = mpsc::channel(MAX_LOG_REQUESTS);
         let this_agent = (self.node.id.clone(), self.node.incarnation);
         let logs = agent.logs.clone();
-        tasks.spawn(publish_logs(
+        tasks.spawn(boxed(publish_logs(
             logs,
             control.clone(),
             this_agent,
             received_log_requests,
             done.clone(),
-        ));
+        )));
         let outages = self.links.outages();
         let heartbeat_task = {
             let measured = agent.clone();
@@ -295,22 +301,23 @@ impl Service {
                 peers: Some(Arc::new(agent.clone())),
             };
             let prepare = prepare_stages(agent.clone(), topology.clone(), heartbeats.preparations.clone());
-            tasks.spawn(stop.clone().run_until_cancelled_owned(prepare));
+            tasks.spawn(boxed(stop.clone().run_until_cancelled_owned(prepare)));
             let stop = stop.clone();
             let done = done.clone();
             let devices = agent.devices.subscribe();
             let topology = topology.clone();
-            tasks.spawn(async move {
+            tasks.spawn(boxed(async move {
                 let result = keep_registered(&control, heartbeats, devices, topology, done).await;
                 // The control plane no longer accepts this agent, so it must not run workers.
                 if result.is_err() {
                     stop.cancel();
                 }
                 result
-            })
+            }))
         };
         let evict = CancellationToken::new();
-        let agent_task = tokio::spawn(agent.clone().run(topology, Some(self.links), stop.clone(), evict));
+        let agent_task =
+            mosec_tasks::spawn(agent.clone().run(topology, Some(self.links), stop.clone(), evict));
         serve_links(&agent, &self.listener, &stop).await;
         agent_task.await.context("the reconciler failed")?;
         self.listener.shutdown().await;

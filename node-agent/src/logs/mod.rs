@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use mosec_api::proto;
 use mosec_api::proto::OutputStream;
 use mosec_provision::isolation;
+use mosec_tasks::boxed;
 use mosec_telemetry::{atomic_pieces, log_timestamp, logs_are_json, now_unix_ms};
 use mosec_types::{NodeId, PipelineName};
 use parking_lot::Mutex;
@@ -150,7 +151,7 @@ impl WorkerLog {
             let replica = self.replica;
             let origin = self.origin.clone();
             let pipe = InspectReader::new(pipe, keep_tail());
-            tasks.spawn(async move {
+            tasks.spawn(boxed(async move {
                 let agent_output = &logs.0.stdout;
                 logs.read_pipe(
                     replica,
@@ -161,14 +162,14 @@ impl WorkerLog {
                     is_isolated,
                 )
                 .await;
-            });
+            }));
         }
         if let Some(pipe) = stderr {
             let logs = self.logs.clone();
             let replica = self.replica;
             let origin = self.origin.clone();
             let pipe = InspectReader::new(pipe, keep_tail());
-            tasks.spawn(async move {
+            tasks.spawn(boxed(async move {
                 let agent_output = &logs.0.stderr;
                 logs.read_pipe(
                     replica,
@@ -179,7 +180,7 @@ impl WorkerLog {
                     is_isolated,
                 )
                 .await;
-            });
+            }));
         }
         LogCapture { tasks, tail }
     }
@@ -281,8 +282,12 @@ impl LogCapture {
         let mut tasks = JoinSet::new();
         let tail = Tail::default();
         // After an error, the worker gets the same error as if it wrote to a closed output itself.
-        tasks.spawn(async move { drop(tokio::io::copy(&mut stdout, &mut tokio::io::stdout()).await) });
-        tasks.spawn(async move { drop(tokio::io::copy(&mut stderr, &mut tokio::io::stderr()).await) });
+        tasks.spawn(boxed(async move {
+            drop(tokio::io::copy(&mut stdout, &mut tokio::io::stdout()).await)
+        }));
+        tasks.spawn(boxed(async move {
+            drop(tokio::io::copy(&mut stderr, &mut tokio::io::stderr()).await)
+        }));
         Self { tasks, tail }
     }
 

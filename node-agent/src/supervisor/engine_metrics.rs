@@ -76,7 +76,7 @@ async fn read_metrics(
                     &labels,
                 )
             };
-            Ok(Some(tokio::task::spawn_blocking(parse).await?))
+            Ok(Some(mosec_tasks::spawn_blocking(parse).await?))
         }
         // llama.cpp responds with 501 unless it was started with `--metrics`.
         StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED => Ok(None),

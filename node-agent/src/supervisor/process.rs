@@ -412,7 +412,7 @@ impl Process {
     /// worker may need their GPU or their port.
     pub(crate) async fn stop_others(&mut self, grace: Duration) {
         let Some(family) = self.family else { return };
-        match tokio::task::spawn_blocking(move || family.stop(grace)).await {
+        match mosec_tasks::spawn_blocking(move || family.stop(grace)).await {
             Ok(0) => self.family = None,
             Ok(count) => tracing::warn!(
                 worker = self.pid,
@@ -431,7 +431,7 @@ impl Process {
     pub(crate) async fn remove_socket_dir(&self) {
         let dir = self.socket_dir.clone();
         // This fails if the process has not created it.
-        let _ = tokio::task::spawn_blocking(|| std::fs::remove_dir_all(dir)).await;
+        let _ = mosec_tasks::spawn_blocking(|| std::fs::remove_dir_all(dir)).await;
     }
 
     pub(crate) async fn kill_and_wait(&mut self) -> Exit {

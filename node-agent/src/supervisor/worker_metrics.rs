@@ -87,7 +87,7 @@ impl MetricsReceiver {
         let has_ended = CancellationToken::new();
         let guard = has_ended.clone().drop_guard();
         // The task outlives the guard only for the last page.
-        tokio::spawn(async move { publisher.lock().await.receive(listener, has_ended, mask).await });
+        mosec_tasks::spawn(async move { publisher.lock().await.receive(listener, has_ended, mask).await });
         Ok(MetricsSocket {
             name,
             _has_ended: guard,
@@ -149,7 +149,7 @@ impl Publisher {
             let labels = self.labels.clone();
             let mask = self.mask.clone();
             let parse = move || ReplicaMetrics::parse(&mask.text(page), Source::Worker, &labels);
-            if let Ok(page) = tokio::task::spawn_blocking(parse).await {
+            if let Ok(page) = mosec_tasks::spawn_blocking(parse).await {
                 self.totals.update(page);
                 self.publish();
             }

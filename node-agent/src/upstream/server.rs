@@ -55,7 +55,7 @@ pub async fn serve_link(
     } = connection;
     let stop = stop.child_token();
     let _end_timer = stop.clone().drop_guard();
-    tokio::spawn(drain_when_outdated(outdated.clone(), stop.clone()));
+    mosec_tasks::spawn(drain_when_outdated(outdated.clone(), stop.clone()));
     receiver.use_arena(agent.arenas());
     let batches = Arc::<IncomingBatches>::default();
     let link = batches.link();
@@ -295,7 +295,9 @@ fn handle_batch(
             match to_complete {
                 None => PoolTarget(pool).send(batch),
                 // The task needs no owner, because it ends with the link.
-                Some(incoming) => drop(tokio::spawn(transfers::complete(pool, batch, incoming, missing))),
+                Some(incoming) => drop(mosec_tasks::spawn(transfers::complete(
+                    pool, batch, incoming, missing,
+                ))),
             }
         }
         Err(code @ ErrorCode::SessionLost) => requests.into_iter().for_each(|request| request.fail(code)),

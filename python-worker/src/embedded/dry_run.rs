@@ -134,7 +134,7 @@ impl Service {
         for (id, payload) in (1u64..).zip(payloads) {
             // A dry run has no retries, so a request has at most one tunnel and one outcome.
             let (sender, receiver) = mpsc::channel(2);
-            receivers.push(tokio::spawn(receive(RequestId(id), receiver)));
+            receivers.push(mosec_tasks::spawn(receive(RequestId(id), receiver)));
             dispatcher.submit(Request {
                 id: RequestId(id),
                 route,

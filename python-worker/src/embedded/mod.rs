@@ -212,7 +212,7 @@ async fn serve_until(
     tracing::info!(target: "mosec", url = %gateway.playground_url()?, "try it in the playground");
     let _ = open_port.set(gateway.local_addr()?.port());
     let gateway_stop = CancellationToken::new();
-    let mut gateway = tokio::spawn(gateway.run(node.topology(), None, gateway_stop.clone()));
+    let mut gateway = mosec_tasks::spawn(gateway.run(node.topology(), None, gateway_stop.clone()));
     let result = tokio::select! {
         result = stopped => result,
         ended = &mut gateway => return ended.context("the gateway failed")?,

@@ -84,7 +84,7 @@ impl LocalNode {
         let topology = watch::Sender::new(Arc::new(static_topology(spec, node)));
         let (stop, evict) = (CancellationToken::new(), CancellationToken::new());
         let workers = agent.workers();
-        let agent = tokio::spawn(agent.run(topology.subscribe(), None, stop.clone(), evict.clone()));
+        let agent = mosec_tasks::spawn(agent.run(topology.subscribe(), None, stop.clone(), evict.clone()));
         Ok(Self {
             registry,
             metrics,

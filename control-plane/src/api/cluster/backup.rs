@@ -123,7 +123,7 @@ impl BackupStream {
             parts.extend(encoder.section(SectionKind::State, state.into()));
             Ok::<_, Status>((encoder, parts))
         };
-        let encoded = tokio::task::spawn_blocking(encode).await;
+        let encoded = mosec_tasks::spawn_blocking(encode).await;
         let (encoder, parts) = encoded.map_err(|error| internal(&error))??;
         Ok(Self {
             api,
@@ -165,7 +165,7 @@ impl BackupStream {
                         let parts = encoder.section(kind, bytes);
                         (encoder, parts)
                     };
-                    let hashed = tokio::task::spawn_blocking(hash).await;
+                    let hashed = mosec_tasks::spawn_blocking(hash).await;
                     let (encoder, parts) = hashed.map_err(|error| Status::internal(error.to_string()))?;
                     self.parts.extend(parts);
                     self.encoder = Some(encoder);

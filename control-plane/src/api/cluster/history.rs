@@ -83,7 +83,7 @@ pub(crate) async fn accept(
     // The client's own timeout may also expire. A separate task therefore finishes the work even if the client
     // disconnects.
     let (api, expected) = (api.clone(), request.get_ref().history);
-    let replacing = tokio::spawn(async move { replace(&api, expected, &user).await });
+    let replacing = mosec_tasks::spawn(async move { replace(&api, expected, &user).await });
     let replaced = replacing.await;
     replaced.map_err(|error| Status::internal(format!("accepting the history failed: {error}")))?
 }

@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use mosec_api::proto::control_plane_server::ControlPlane as _;
 use mosec_api::{host_of, proto, reachable_address};
 use mosec_scheduler::reconcile::LeaderState;
 use mosec_scheduler::state::Model;

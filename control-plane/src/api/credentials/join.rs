@@ -6,7 +6,6 @@
 use std::time::{Instant, SystemTime};
 
 use mosec_api::proto;
-use mosec_api::proto::control_plane_server::ControlPlane as _;
 use mosec_scheduler::state::format::THIRD;
 use mosec_scheduler::state::model::tokens;
 use mosec_scheduler::state::{Command, Peer, Reply, TokenUse};

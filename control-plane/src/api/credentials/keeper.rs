@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mosec_api::proto;
-use mosec_api::proto::control_plane_server::ControlPlane as _;
 use mosec_scheduler::state::format::THIRD;
 use mosec_scheduler::state::limits::MAX_IDENTITIES;
 use mosec_scheduler::state::{CertificateRecord, Command};
@@ -37,7 +36,7 @@ async fn follow_trust(api: &Api) {
     while let Some(identity) = api.revocations.identity().map(LiveIdentity::current) {
         let trusted = identity.authorities().fingerprints().to_vec();
         if let Some(issuer) = api.cert_issuer.clone().filter(|_| trusted != known) {
-            let promoted = tokio::task::spawn_blocking(move || issuer.promote(identity.authorities())).await;
+            let promoted = mosec_tasks::spawn_blocking(move || issuer.promote(identity.authorities())).await;
             if let Ok(Err(error)) = promoted {
                 let error = with_causes(&error);
                 tracing::warn!(

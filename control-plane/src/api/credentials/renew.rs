@@ -1,7 +1,6 @@
 //! API calls that renew certificates. The leader logs a renewal before a member with the key signs it.
 
 use mosec_api::proto;
-use mosec_api::proto::control_plane_server::ControlPlane as _;
 use mosec_scheduler::state::format::THIRD;
 use mosec_scheduler::state::{CertificateRecord, Command, Peer};
 use mosec_telemetry::now_unix_ms;

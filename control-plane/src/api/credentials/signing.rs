@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use mosec_api::{Call, JOIN_ATTEMPT_TIMEOUT, MAX_MESSAGE_BYTES, Service, proto};
+use mosec_api::{Call, JOIN_ATTEMPT_TIMEOUT, call, proto};
 use mosec_tls::{Claims, ClusterCa, LiveIdentity, SigningRequest, Validity};
 use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
@@ -93,8 +93,7 @@ impl Api {
             let timeout = member_timeout(deadline.saturating_duration_since(Instant::now()), count - tried);
             let channel = self.handle.peers.channel(member, &address);
             let channel = channel.map_err(|error| Status::internal(error.to_string()))?;
-            let client = Service::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
-            match tokio::time::timeout(timeout, Q::send(client, self.forwarded(message.clone()))).await {
+            match tokio::time::timeout(timeout, call::send(channel, self.forwarded(message.clone()))).await {
                 Ok(Err(status)) if status.code() == Code::Unimplemented => {}
                 Ok(Err(status)) if matches!(status.code(), Code::Unavailable | Code::Unknown) => {
                     unreachable.push(format!("member {member} at {address}: {}", status.message()));

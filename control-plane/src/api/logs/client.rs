@@ -3,9 +3,9 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use futures_util::{Stream, StreamExt as _, TryStreamExt as _, future, stream};
+use futures_util::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _, future, stream};
 use mosec_api::proto::logs_reply::Part as Reply;
-use mosec_api::{MAX_POSITIONS, proto};
+use mosec_api::{MAX_POSITIONS, proto, streaming_client};
 use mosec_scheduler::state::{Model, Refusal};
 use mosec_telemetry::GaugeGuard;
 use mosec_types::topology::NodeHealth;
@@ -15,6 +15,7 @@ use tonic::{Request, Response, Status};
 
 use crate::access;
 use crate::access::scopes::{self, hide};
+use crate::api::forward::Failure;
 use crate::api::logs::relay::{LogRequest, LogSubscriber, Part};
 use crate::api::refusal::rejection_status;
 use crate::api::{Api, ReplyStream, forward, invalid};
@@ -59,8 +60,11 @@ async fn relay_or_forward(
     let caller = access::caller(&request);
     let until_stream_ends = until_stream_ends(api.clone(), caller);
     match api.read().await {
-        Err(failure) => {
-            let forwarded = api.respond_or_forward(Err(failure), request).await?.into_inner();
+        Err(Failure::Status(status)) => Err(status),
+        Err(Failure::NotLeader(leader)) => {
+            let send = |channel, request| async { streaming_client(channel).logs(request).await }.boxed();
+            let limit = api.handle.quorum_timeout;
+            let forwarded = api.forward_with(limit, leader, request, send).await?.into_inner();
             Ok(Response::new(Box::pin(forwarded.take_until(until_stream_ends))))
         }
         Ok(model) => {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tonic::Streaming;
 
+use crate::call::streaming_client;
 use crate::client::{ControlClient, ControlError};
 use crate::generated::proto;
 
@@ -27,7 +28,8 @@ impl ControlClient {
     /// The backup is complete if the stream ends without an error and the checksums in the file match.
     pub async fn backup(&self) -> Result<BackupStream, ControlError> {
         let limits = (OPEN_TIMEOUT, OPEN_CALL_TIMEOUT);
-        let chunks = self.call_within(limits, proto::BackupRequest {}).await?;
+        let open = |channel, request| async { streaming_client(channel).backup(request).await };
+        let chunks = self.call_with(limits, proto::BackupRequest {}, open).await?;
         Ok(BackupStream { chunks })
     }
 }
@@ -35,10 +37,7 @@ impl ControlClient {
 impl BackupStream {
     /// Returns the next bytes of the backup file, or `None` at its end.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ControlError> {
-        let to_error = |status: tonic::Status| ControlError::Rejected {
-            code: status.code(),
-            message: status.message().to_owned(),
-        };
+        let to_error = |status| ControlError::rejected(&status);
         match tokio::time::timeout(NEXT_TIMEOUT, self.chunks.message()).await {
             Ok(chunk) => Ok(chunk.map_err(to_error)?.map(|chunk| chunk.data)),
             Err(_) => Err(to_error(tonic::Status::deadline_exceeded(format!(

@@ -7,6 +7,7 @@ use futures_util::stream;
 use mosec_types::BundleId;
 use tonic::{Code, Request, Response, Status, Streaming};
 
+use crate::call::streaming_client;
 use crate::client::{ControlClient, ControlError};
 use crate::generated::proto;
 
@@ -31,9 +32,11 @@ impl ControlClient {
     /// Like [`Self::put_bundle`], for a bundle that is known to be missing.
     pub async fn send_bundle(&self, id: BundleId, bytes: Bytes) -> Result<(), ControlError> {
         let limits = (BUNDLE_TIMEOUT, BUNDLE_CALL_TIMEOUT);
-        let put = self.call_with(limits, (id, bytes), |mut client, request| async move {
+        let put = self.call_with(limits, (id, bytes), |channel, request| async move {
             let (id, bytes) = request.into_inner();
-            client.put_bundle(stream::iter(bundle_chunks(&id, &bytes))).await
+            streaming_client(channel)
+                .put_bundle(stream::iter(bundle_chunks(&id, &bytes)))
+                .await
         });
         put.await.map(drop)
     }
@@ -65,8 +68,8 @@ impl ControlClient {
     pub async fn get_bundle(&self, id: &BundleId, max_bytes: u64) -> Result<Bytes, ControlError> {
         let limits = (BUNDLE_TIMEOUT, BUNDLE_CALL_TIMEOUT);
         let request = proto::GetBundleRequest { id: id.to_string() };
-        self.call_with(limits, request, |mut client, request: Request<_>| async move {
-            let chunks = client.get_bundle(request).await?.into_inner();
+        self.call_with(limits, request, |channel, request: Request<_>| async move {
+            let chunks = streaming_client(channel).get_bundle(request).await?.into_inner();
             collect_bundle(chunks, BytesMut::new(), max_bytes)
                 .await
                 .map(Response::new)

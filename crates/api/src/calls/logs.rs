@@ -3,6 +3,7 @@
 use futures_util::Stream;
 use tonic::{Request, Status, Streaming};
 
+use crate::call::streaming_client;
 use crate::client::{ControlClient, ControlError, with_cause};
 use crate::generated::proto;
 
@@ -27,7 +28,8 @@ impl ControlClient {
         &self,
         request: proto::LogsRequest,
     ) -> Result<Streaming<proto::LogsReply>, ControlError> {
-        self.call(request).await
+        let open = |channel, request| async { streaming_client(channel).logs(request).await };
+        self.call_with(self.default_limits(), request, open).await
     }
 
     /// Sends a node's worker logs to the member at `address` that requested them. Returns when `chunks` ends

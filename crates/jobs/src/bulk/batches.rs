@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use super::files::{self, Page};
@@ -121,57 +122,59 @@ pub(crate) struct Listed {
 
 impl Store {
     /// Creates a batch, or returns that of a repeated request. Returns `None` if the input file does not exist.
-    pub async fn create_batch(
-        &self,
-        owner: &str,
-        request: &BatchRequest,
-        routes: &Routes,
-    ) -> Result<Option<BulkBatch>> {
-        let mut tx = self.db().write().await?;
-        let now = tx.now();
-        let json = encode(request);
-        let input = &request.input_file;
-        let sql = format!(
-            "{SELECT} WHERE input_file = $1 AND owner = $2 AND request = $3 ORDER BY id DESC LIMIT 1"
-        );
-        if let Some(same) = first(&tx.query(&sql, params![input, owner, &json]).await?)?
-            && (request.idempotency_key.is_some()
-                || request.retry_of.is_some()
-                || (same.ending.is_none() && now - same.created < REPEAT_MS))
-        {
-            return Ok(Some(same));
-        }
-        let Some(file) = files::find(&mut tx, input, owner).await? else {
-            return Ok(None);
-        };
-        // The parts are a copy of the file.
-        self.check_quota(&mut tx, owner, file.bytes, true).await?;
-        counters::add_bytes(&mut tx, owner, file.bytes as i64 + row_bytes(&json));
-        let id = files::ordered_id("batch_", now);
-        let output = files::create(&mut tx, owner, "batch_output", i64::MAX).await?;
-        let errors = files::create(&mut tx, owner, "batch_output", i64::MAX).await?;
-        let sql = "INSERT INTO mosec_batches (id, owner, request, input_file, output_file, error_file, reserved_bytes, \
+    pub fn create_batch<'a>(
+        &'a self,
+        owner: &'a str,
+        request: &'a BatchRequest,
+        routes: &'a Routes,
+    ) -> BoxFuture<'a, Result<Option<BulkBatch>>> {
+        Box::pin(async move {
+            let mut tx = self.db().write().await?;
+            let now = tx.now();
+            let json = encode(request);
+            let input = &request.input_file;
+            let sql = format!(
+                "{SELECT} WHERE input_file = $1 AND owner = $2 AND request = $3 ORDER BY id DESC LIMIT 1"
+            );
+            if let Some(same) = first(&tx.query(&sql, params![input, owner, &json]).await?)?
+                && (request.idempotency_key.is_some()
+                    || request.retry_of.is_some()
+                    || (same.ending.is_none() && now - same.created < REPEAT_MS))
+            {
+                return Ok(Some(same));
+            }
+            let Some(file) = files::find(&mut tx, input, owner).await? else {
+                return Ok(None);
+            };
+            // The parts are a copy of the file.
+            self.check_quota(&mut tx, owner, file.bytes, true).await?;
+            counters::add_bytes(&mut tx, owner, file.bytes as i64 + row_bytes(&json));
+            let id = files::ordered_id("batch_", now);
+            let output = files::create(&mut tx, owner, "batch_output", i64::MAX).await?;
+            let errors = files::create(&mut tx, owner, "batch_output", i64::MAX).await?;
+            let sql = "INSERT INTO mosec_batches (id, owner, request, input_file, output_file, error_file, reserved_bytes, \
             created, expires, routes, last_check) VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)";
-        tx.query(
-            sql,
-            params![
-                &id,
-                owner,
-                json,
-                input,
-                output,
-                errors,
-                file.bytes,
-                now,
-                now + request.window_ms,
-                encode(routes),
-                if request.retry_of.is_some() { RETRY_MARK } else { 0 }
-            ],
-        )
-        .await?;
-        let batch = find(&mut tx, &id, owner).await?;
-        tx.commit().await?;
-        Ok(batch)
+            tx.query(
+                sql,
+                params![
+                    &id,
+                    owner,
+                    json,
+                    input,
+                    output,
+                    errors,
+                    file.bytes,
+                    now,
+                    now + request.window_ms,
+                    encode(routes),
+                    if request.retry_of.is_some() { RETRY_MARK } else { 0 }
+                ],
+            )
+            .await?;
+            let batch = find(&mut tx, &id, owner).await?;
+            tx.commit().await?;
+            Ok(batch)
+        })
     }
 
     /// Returns a batch. One without an owner is found by anyone who has its ID.
@@ -272,15 +275,22 @@ impl Store {
     }
 
     /// Lets a batch end early, unless it is already ending or finished.
-    pub async fn stop_batch(&self, id: &str, owner: &str, ending: &Ending) -> Result<Option<BulkBatch>> {
-        let mut tx = self.db().write().await?;
-        let sql = "UPDATE mosec_batches SET ending = $3, stopped = $4 \
+    pub fn stop_batch<'a>(
+        &'a self,
+        id: &'a str,
+        owner: &'a str,
+        ending: &'a Ending,
+    ) -> BoxFuture<'a, Result<Option<BulkBatch>>> {
+        Box::pin(async move {
+            let mut tx = self.db().write().await?;
+            let sql = "UPDATE mosec_batches SET ending = $3, stopped = $4 \
             WHERE id = $1 AND owner IN ($2, '') AND ending IS NULL AND finished IS NULL";
-        tx.query(sql, params![id, owner, encode(ending), tx.now()])
-            .await?;
-        let batch = find(&mut tx, id, owner).await?;
-        tx.commit().await?;
-        Ok(batch)
+            tx.query(sql, params![id, owner, encode(ending), tx.now()])
+                .await?;
+            let batch = find(&mut tx, id, owner).await?;
+            tx.commit().await?;
+            Ok(batch)
+        })
     }
 }
 

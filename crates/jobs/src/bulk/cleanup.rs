@@ -3,11 +3,12 @@
 use super::{batches, files};
 use crate::sql::params;
 use crate::{Result, Store, counters};
+use futures_util::future::BoxFuture;
 
 impl Store {
     /// Removes a few MiB, and returns whether there was anything to remove.
-    pub async fn clean_up_bulk(&self) -> Result<bool> {
-        self.clean_up_bulk_at(self.db().now().await?).await
+    pub fn clean_up_bulk(&self) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async move { self.clean_up_bulk_at(self.db().now().await?).await })
     }
 
     pub(super) async fn clean_up_bulk_at(&self, now: i64) -> Result<bool> {

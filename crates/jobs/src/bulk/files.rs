@@ -1,6 +1,7 @@
 //! Files, which are rows of up to 1 MiB.
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 
 use crate::sql::{Row, Tx, params};
 pub(super) use crate::tables::FILE_ROW_BYTES as ROW_BYTES;
@@ -85,14 +86,16 @@ impl Store {
     }
 
     /// Deletes a file, and returns whether it existed. Its batches continue.
-    pub async fn delete_file(&self, id: &str, owner: &str) -> Result<bool> {
-        let mut tx = self.db().write().await?;
-        let exists = find(&mut tx, id, owner).await?.is_some();
-        if exists {
-            discard(&mut tx, id).await?;
-        }
-        tx.commit().await?;
-        Ok(exists)
+    pub fn delete_file<'a>(&'a self, id: &'a str, owner: &'a str) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            let mut tx = self.db().write().await?;
+            let exists = find(&mut tx, id, owner).await?.is_some();
+            if exists {
+                discard(&mut tx, id).await?;
+            }
+            tx.commit().await?;
+            Ok(exists)
+        })
     }
 }
 

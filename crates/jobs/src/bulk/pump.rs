@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use tokio::task::spawn_blocking;
+use mosec_tasks::spawn_blocking;
 
 use super::batches::{self, BulkBatch, Ending};
 use super::exceptions::{self, Exceptions};

@@ -30,27 +30,29 @@ struct EncodedPart {
 
 impl Store {
     /// Returns the oldest new batch whose file no gateway is checking.
-    pub async fn next_new_batch(&self) -> Result<Option<BulkBatch>> {
-        let select = format!(
-            "SELECT id FROM mosec_batches WHERE {IS_VALIDATING} AND last_check % {RETRY_MARK} < $1 ORDER BY created LIMIT 1"
-        );
-        if self.db().read(&select, params![i64::MAX]).await?.is_empty() {
-            return Ok(None);
-        }
-        let mut tx = self.db().write().await?;
-        let sql = format!(
-            "UPDATE mosec_batches SET last_check = (last_check & {RETRY_MARK}) + $2 WHERE id = ({select}) RETURNING id, owner"
-        );
-        let batch = match tx
-            .query(&sql, params![tx.now() - TAKEOVER_MS, tx.now()])
-            .await?
-            .pop()
-        {
-            Some(row) => batches::find(&mut tx, &row.text(0), &row.text(1)).await?,
-            None => None,
-        };
-        tx.commit().await?;
-        Ok(batch)
+    pub fn next_new_batch(&self) -> BoxFuture<'_, Result<Option<BulkBatch>>> {
+        Box::pin(async move {
+            let select = format!(
+                "SELECT id FROM mosec_batches WHERE {IS_VALIDATING} AND last_check % {RETRY_MARK} < $1 ORDER BY created LIMIT 1"
+            );
+            if self.db().read(&select, params![i64::MAX]).await?.is_empty() {
+                return Ok(None);
+            }
+            let mut tx = self.db().write().await?;
+            let sql = format!(
+                "UPDATE mosec_batches SET last_check = (last_check & {RETRY_MARK}) + $2 WHERE id = ({select}) RETURNING id, owner"
+            );
+            let batch = match tx
+                .query(&sql, params![tx.now() - TAKEOVER_MS, tx.now()])
+                .await?
+                .pop()
+            {
+                Some(row) => batches::find(&mut tx, &row.text(0), &row.text(1)).await?,
+                None => None,
+            };
+            tx.commit().await?;
+            Ok(batch)
+        })
     }
 
     /// Checks the file of a batch, which then starts or fails. Cancel-safe.
@@ -83,7 +85,7 @@ impl Store {
         let (chunk_sender, chunks) = mpsc::channel(1);
         let (group_sender, mut groups) = mpsc::channel(1);
         let endpoint = batch.request.endpoint.clone();
-        let checked = tokio::task::spawn_blocking(move || {
+        let checked = mosec_tasks::spawn_blocking(move || {
             let mut groups = Groups {
                 sender: group_sender,
                 parts: Vec::new(),

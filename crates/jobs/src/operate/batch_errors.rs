@@ -1,5 +1,6 @@
 //! Groups the errors of a batch, also after its client has deleted the error file, as `mosectl batch` does.
 
+use futures_util::future::BoxFuture;
 use serde_json::Value;
 
 use super::errors::{self, ErrorGroup, merge_errors};
@@ -14,16 +15,18 @@ const KEPT_GROUPS: usize = 10;
 
 impl Store {
     /// If this is the error file of a batch, keeps its most frequent errors for operators. Call it before the deletion.
-    pub async fn keep_errors(&self, file: &str, owner: &str) -> Result<()> {
-        let Some(batch) = self.batch_of_error_file(file, owner).await? else {
-            return Ok(());
-        };
-        let groups = read_groups(self, &batch, KEPT_GROUPS).await?;
-        let kept = groups
-            .into_iter()
-            .map(|it| (it.error, it.count, it.example))
-            .collect();
-        self.set_kept_errors(&batch, kept).await
+    pub fn keep_errors<'a>(&'a self, file: &'a str, owner: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let Some(batch) = self.batch_of_error_file(file, owner).await? else {
+                return Ok(());
+            };
+            let groups = read_groups(self, &batch, KEPT_GROUPS).await?;
+            let kept = groups
+                .into_iter()
+                .map(|it| (it.error, it.count, it.example))
+                .collect();
+            self.set_kept_errors(&batch, kept).await
+        })
     }
 }
 

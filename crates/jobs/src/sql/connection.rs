@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::task::spawn_blocking;
+use mosec_tasks::spawn_blocking;
 
 use super::file::FirstFile;
 use super::postgres::Postgres;

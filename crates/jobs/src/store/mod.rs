@@ -53,9 +53,9 @@ impl Store {
         let (writes, receiver) = mpsc::channel(PAGE_ROWS);
         let (large_writes, large_receiver) = mpsc::channel(PAGE_ROWS);
         let tasks = [
-            tokio::spawn(writer::run(Arc::clone(&shared), receiver)),
-            tokio::spawn(keeper::run(Arc::clone(&shared))),
-            tokio::spawn(writer::run(Arc::clone(&shared), large_receiver)),
+            mosec_tasks::spawn(writer::run(Arc::clone(&shared), receiver)),
+            mosec_tasks::spawn(keeper::run(Arc::clone(&shared))),
+            mosec_tasks::spawn(writer::run(Arc::clone(&shared), large_receiver)),
         ];
         Self {
             shared,
@@ -112,26 +112,28 @@ impl Store {
     }
 
     /// Cancels an unfinished job, or deletes a finished one.
-    pub async fn remove(&self, id: &str, owner: &str) -> Result<Option<Removed>> {
-        // Unknown IDs must not cost other clients the lock.
-        if self.job(id, owner).await?.is_none() {
-            return Ok(None);
-        }
-        let mut tx = self.db().write().await?;
-        let Some(job) = end::select(&mut tx, find::OWNED, params![id, owner]).await?.pop() else {
-            return Ok(None);
-        };
-        let fence = job.fence;
-        let removed = if job.status.is_final() {
-            end::delete(&mut tx, &[job]).await?;
-            Removed::Deleted
-        } else {
-            end::end(&mut tx, vec![job], &JobOutcome::Cancelled).await?;
-            Removed::Cancelled
-        };
-        tx.commit().await?;
-        self.shared.holds.revoke_if(|held| *held == fence);
-        Ok(Some(removed))
+    pub fn remove<'a>(&'a self, id: &'a str, owner: &'a str) -> BoxFuture<'a, Result<Option<Removed>>> {
+        Box::pin(async move {
+            // Unknown IDs must not cost other clients the lock.
+            if self.job(id, owner).await?.is_none() {
+                return Ok(None);
+            }
+            let mut tx = self.db().write().await?;
+            let Some(job) = end::select(&mut tx, find::OWNED, params![id, owner]).await?.pop() else {
+                return Ok(None);
+            };
+            let fence = job.fence;
+            let removed = if job.status.is_final() {
+                end::delete(&mut tx, &[job]).await?;
+                Removed::Deleted
+            } else {
+                end::end(&mut tx, vec![job], &JobOutcome::Cancelled).await?;
+                Removed::Cancelled
+            };
+            tx.commit().await?;
+            self.shared.holds.revoke_if(|held| *held == fence);
+            Ok(Some(removed))
+        })
     }
 
     /// Claims up to `most` jobs, of which up to `most_lines` are lines of batches. Single jobs come first. If jobs are
@@ -190,12 +192,14 @@ impl Store {
     }
 
     /// Ends some queued jobs of a route with this response, and returns their number.
-    pub async fn fail_queued(&self, route: &str, response: JobResponse) -> Result<u64> {
-        let mut tx = self.db().write().await?;
-        let jobs = claim::front(&mut tx, route, PAGE_ROWS, &[]).await?;
-        let count = end::end(&mut tx, jobs, &JobOutcome::Response(response)).await?;
-        tx.commit().await?;
-        Ok(count as u64)
+    pub fn fail_queued<'a>(&'a self, route: &'a str, response: JobResponse) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            let mut tx = self.db().write().await?;
+            let jobs = claim::front(&mut tx, route, PAGE_ROWS, &[]).await?;
+            let count = end::end(&mut tx, jobs, &JobOutcome::Response(response)).await?;
+            tx.commit().await?;
+            Ok(count as u64)
+        })
     }
 
     /// Returns the routes that have unfinished jobs.
@@ -223,8 +227,8 @@ impl Store {
     }
 
     /// Returns notifications to send now, and hides them from all gateways for 30 s.
-    pub async fn due_webhooks(&self, most: usize) -> Result<Vec<Webhook>> {
-        webhooks::take_due(self.db(), most).await
+    pub fn due_webhooks(&self, most: usize) -> BoxFuture<'_, Result<Vec<Webhook>>> {
+        Box::pin(async move { webhooks::take_due(self.db(), most).await })
     }
 
     /// Records a try. Failed notifications become due again, for an hour.

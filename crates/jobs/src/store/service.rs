@@ -5,6 +5,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
 use super::Store;
@@ -27,22 +28,24 @@ const PROBE: &str = "SELECT EXISTS (SELECT 1 FROM mosec_counters WHERE kind = 'u
 impl Store {
     /// Registers a gateway of `service`. If another service has just used the store, waits until it is clear whether that
     /// one still runs, and then returns [`Error::OtherService`].
-    pub async fn join(&self, service: &str) -> Result<()> {
-        let started = Instant::now();
-        let mut first = None;
-        loop {
-            match self.try_join(service).await {
-                // Clients must still be able to read and delete their results.
-                Ok(None) | Err(Error::DiskFull { .. }) => return Ok(()),
-                Ok(Some(renewed)) if *first.get_or_insert(renewed) != renewed => {
-                    return Err(Error::OtherService);
+    pub fn join<'a>(&'a self, service: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let started = Instant::now();
+            let mut first = None;
+            loop {
+                match self.try_join(service).await {
+                    // Clients must still be able to read and delete their results.
+                    Ok(None) | Err(Error::DiskFull { .. }) => return Ok(()),
+                    Ok(Some(renewed)) if *first.get_or_insert(renewed) != renewed => {
+                        return Err(Error::OtherService);
+                    }
+                    // The clock of the store was set back.
+                    Ok(Some(_)) if started.elapsed() > SILENCE => return Ok(()),
+                    Ok(Some(_)) => sleep(CHECK_INTERVAL).await,
+                    Err(error) => return Err(error),
                 }
-                // The clock of the store was set back.
-                Ok(Some(_)) if started.elapsed() > SILENCE => return Ok(()),
-                Ok(Some(_)) => sleep(CHECK_INTERVAL).await,
-                Err(error) => return Err(error),
             }
-        }
+        })
     }
 
     /// Shows that the service runs, until this future is dropped. Its name may change meanwhile.

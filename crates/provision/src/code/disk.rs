@@ -15,7 +15,7 @@ pub(crate) async fn run<T: Send + 'static>(
     work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
 ) -> Result<T, CodeError> {
     let owned = path.to_owned();
-    let result = tokio::task::spawn_blocking(move || work(&owned)).await;
+    let result = mosec_tasks::spawn_blocking(move || work(&owned)).await;
     let result = result.map_err(io::Error::from).flatten();
     result.map_err(|error| CodeError::io(path, &error))
 }

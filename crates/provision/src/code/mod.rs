@@ -423,7 +423,7 @@ impl CodeStore {
                 let bytes = content.len();
                 let unpack =
                     move || mosec_bundle::unpack(&content, &id, &path, mosec_bundle::MAX_UNPACKED_BYTES);
-                let problem = match tokio::task::spawn_blocking(unpack).await {
+                let problem = match mosec_tasks::spawn_blocking(unpack).await {
                     Ok(Ok(())) => {
                         tracing::info!(bundle = %id.short(), bytes, "bundle fetched");
                         return Ok(());
@@ -459,7 +459,7 @@ impl CodeStore {
     /// Runs a removal in another thread, and logs its error.
     async fn remove(&self, removal: impl FnOnce(&Inner) -> io::Result<()> + Send + 'static) {
         let inner = self.0.clone();
-        match tokio::task::spawn_blocking(move || removal(&inner)).await {
+        match mosec_tasks::spawn_blocking(move || removal(&inner)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "cannot remove unused code"),
             Err(error) => tracing::warn!(%error, "cannot remove unused code"),
@@ -497,29 +497,31 @@ pub fn preparation_phase(store: Option<&CodeStore>, source: &PythonSource) -> St
 }
 
 /// Prepares the source of a pipeline. Local code without requirements does not need a `store`.
-pub async fn prepare(
-    store: Option<&CodeStore>,
-    spec: &PipelineSpec,
-    default_python: &str,
-    secrets: &StageSecrets,
-) -> Result<PreparedCode, CodeError> {
-    let mut source = spec.source.clone();
-    source.python.get_or_insert_with(|| default_python.to_owned());
-    let is_ready = source.bundle.is_none() && !source.has_packages();
-    let code = PreparedCode {
-        source,
-        ..Default::default()
-    };
-    match store {
-        Some(store) => {
-            store
-                .of_pipeline(&spec.name)
-                .prepare(code, spec, default_python, secrets)
-                .await
+pub fn prepare<'a>(
+    store: Option<&'a CodeStore>,
+    spec: &'a PipelineSpec,
+    default_python: &'a str,
+    secrets: &'a StageSecrets,
+) -> BoxFuture<'a, Result<PreparedCode, CodeError>> {
+    Box::pin(async move {
+        let mut source = spec.source.clone();
+        source.python.get_or_insert_with(|| default_python.to_owned());
+        let is_ready = source.bundle.is_none() && !source.has_packages();
+        let code = PreparedCode {
+            source,
+            ..Default::default()
+        };
+        match store {
+            Some(store) => {
+                store
+                    .of_pipeline(&spec.name)
+                    .prepare(code, spec, default_python, secrets)
+                    .await
+            }
+            None if is_ready => Ok(code),
+            None => Err(CodeError::LocalOnly),
         }
-        None if is_ready => Ok(code),
-        None => Err(CodeError::LocalOnly),
-    }
+    })
 }
 
 #[cfg(test)]

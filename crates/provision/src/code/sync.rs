@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use mosec_types::topology::Deployment;
 use mosec_types::{NodeId, PipelineSpec, Revision, Topology};
 use tokio::sync::watch;
@@ -23,47 +24,49 @@ pub const REMOVAL_DELAY: Duration = Duration::from_secs(2);
 ///
 /// Code is prepared in advance, because some nodes have no capacity for the workers of two revisions. There, the old
 /// workers end first, and the new ones start sooner if their code is ready.
-pub async fn sync_with_topology(
+pub fn sync_with_topology(
     store: CodeStore,
     node: NodeId,
     python: String,
     mut topology: watch::Receiver<Arc<Topology>>,
     stop: CancellationToken,
-) {
-    let keep_headroom = keep_headroom(&store, topology.clone());
-    let sync = async {
-        let mut preparations: HashMap<Revision, AbortOnDropHandle<()>> = HashMap::new();
-        let mut removal_time = None;
-        loop {
-            let current = topology.borrow_and_update().clone();
-            // Before the first topology is known, any code may be required.
-            if current.version > 0 {
-                let sources = sources_for_node(&current, &node);
-                preparations.retain(|revision, _| sources.contains_key(revision));
-                for (revision, spec) in sources {
-                    preparations
-                        .entry(revision)
-                        .or_insert_with(|| spawn_preparation(&store, spec, &python));
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let keep_headroom = keep_headroom(&store, topology.clone());
+        let sync = async {
+            let mut preparations: HashMap<Revision, AbortOnDropHandle<()>> = HashMap::new();
+            let mut removal_time = None;
+            loop {
+                let current = topology.borrow_and_update().clone();
+                // Before the first topology is known, any code may be required.
+                if current.version > 0 {
+                    let sources = sources_for_node(&current, &node);
+                    preparations.retain(|revision, _| sources.contains_key(revision));
+                    for (revision, spec) in sources {
+                        preparations
+                            .entry(revision)
+                            .or_insert_with(|| spawn_preparation(&store, spec, &python));
+                    }
+                    // A change must release the code of a deleted pipeline at once, in case the disk is full.
+                    let time = *removal_time.get_or_insert_with(|| Instant::now() + REMOVAL_DELAY);
+                    if let Ok(Ok(())) = tokio::time::timeout_at(time, topology.changed()).await {
+                        continue;
+                    }
+                    removal_time = None;
+                    store.forget_deleted_pipelines(&current);
+                    store.remove_unused(required_bundles(&store, &current)).await;
                 }
-                // A change must release the code of a deleted pipeline at once, in case the disk is full.
-                let time = *removal_time.get_or_insert_with(|| Instant::now() + REMOVAL_DELAY);
-                if let Ok(Ok(())) = tokio::time::timeout_at(time, topology.changed()).await {
-                    continue;
+                if topology.changed().await.is_err() {
+                    return;
                 }
-                removal_time = None;
-                store.forget_deleted_pipelines(&current);
-                store.remove_unused(required_bundles(&store, &current)).await;
             }
-            if topology.changed().await.is_err() {
-                return;
-            }
+        };
+        tokio::select! {
+            () = sync => {}
+            () = keep_headroom => {}
+            () = stop.cancelled() => {}
         }
-    };
-    tokio::select! {
-        () = sync => {}
-        () = keep_headroom => {}
-        () = stop.cancelled() => {}
-    }
+    })
 }
 
 /// Removes unused code whenever the disk fills up.
@@ -87,7 +90,7 @@ async fn keep_headroom(store: &CodeStore, topology: watch::Receiver<Arc<Topology
 /// Prepares code, and keeps it in the cache until the handle is dropped.
 fn spawn_preparation(store: &CodeStore, spec: Arc<PipelineSpec>, python: &str) -> AbortOnDropHandle<()> {
     let (store, python) = (store.clone(), python.to_owned());
-    AbortOnDropHandle::new(tokio::spawn(async move {
+    AbortOnDropHandle::new(mosec_tasks::spawn(async move {
         // A node gets secrets only for its replicas, so requirements that need one are installed later.
         match prepare(Some(&store), &spec, &python, &StageSecrets::default()).await {
             Ok(_code) => std::future::pending().await,

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use futures_util::future::BoxFuture;
 use mosec_os::host::Access;
 use mosec_os::{host, is_portable};
 use mosec_types::PipelineName;
@@ -171,31 +172,33 @@ impl Isolation {
 
     /// Returns a sandbox for processes of `pipeline`. `own`: existing directories that they may write to, in addition to
     /// the home and the temporary directory of the pipeline. `read_only`: a hidden directory that they may read.
-    pub async fn sandbox(
-        &self,
-        pipeline: &PipelineName,
+    pub fn sandbox<'a>(
+        &'a self,
+        pipeline: &'a PipelineName,
         mut own: Vec<PathBuf>,
         read_only: Option<PathBuf>,
-    ) -> io::Result<Sandbox> {
-        let (inner, pipeline) = (self.0.clone(), pipeline.clone());
-        let create = move || {
-            let home = inner.homes.ensure(&pipeline, &inner.agent_home, &inner.paths)?;
-            let temp_dir = inner.temp_dirs.ensure(&pipeline)?;
-            own.extend([home.clone(), temp_dir.clone()]);
-            let mut rules = inner.paths.rules(&own)?;
-            if let Some(dir) = read_only {
-                rules.push((dir.canonicalize()?, Access::Read));
-            }
-            Ok(Sandbox {
-                ruleset: Arc::new(host::create_ruleset(&rules)?),
-                user_base: std::env::var_os("PYTHONUSERBASE")
-                    .unwrap_or_else(|| inner.agent_home.join(".local").into()),
-                home,
-                temp_dir,
-                node: inner,
-            })
-        };
-        tokio::task::spawn_blocking(create).await?
+    ) -> BoxFuture<'a, io::Result<Sandbox>> {
+        Box::pin(async move {
+            let (inner, pipeline) = (self.0.clone(), pipeline.clone());
+            let create = move || {
+                let home = inner.homes.ensure(&pipeline, &inner.agent_home, &inner.paths)?;
+                let temp_dir = inner.temp_dirs.ensure(&pipeline)?;
+                own.extend([home.clone(), temp_dir.clone()]);
+                let mut rules = inner.paths.rules(&own)?;
+                if let Some(dir) = read_only {
+                    rules.push((dir.canonicalize()?, Access::Read));
+                }
+                Ok(Sandbox {
+                    ruleset: Arc::new(host::create_ruleset(&rules)?),
+                    user_base: std::env::var_os("PYTHONUSERBASE")
+                        .unwrap_or_else(|| inner.agent_home.join(".local").into()),
+                    home,
+                    temp_dir,
+                    node: inner,
+                })
+            };
+            mosec_tasks::spawn_blocking(create).await?
+        })
     }
 }
 

@@ -99,7 +99,7 @@ impl Copies {
     /// Removes copies that no process uses, also those of stopped pipelines. Returns whether this has gained `bytes`.
     pub(super) async fn free(&self, bytes: u64) -> bool {
         let cache = self.cache.clone();
-        let removal = tokio::task::spawn_blocking(move || cache.free(bytes, &BTreeSet::new()));
+        let removal = mosec_tasks::spawn_blocking(move || cache.free(bytes, &BTreeSet::new()));
         matches!(removal.await, Ok(Ok(true)))
     }
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
+use futures_util::future::BoxFuture;
 use mosec_types::spec::{ModelFiles, ModelKind, PythonSource};
 
 use super::access::Access;
@@ -29,44 +30,46 @@ struct Download {
 
 impl LocalModels {
     /// Returns the directory of an entry, or `None` for a repository.
-    pub async fn provide(
-        &self,
-        stage: &str,
-        model: &ModelFiles,
-        source: &PythonSource,
-        python: &str,
-        access: &Access,
-    ) -> anyhow::Result<Option<PathBuf>> {
-        let base = Path::new(&source.dir);
-        match model.kind() {
-            ModelKind::Hub => {
-                if let Some(warning) = path_warning(source, model) {
-                    tracing::warn!(target: "mosec", "stage {stage}: model_files: {warning}");
+    pub fn provide<'a>(
+        &'a self,
+        stage: &'a str,
+        model: &'a ModelFiles,
+        source: &'a PythonSource,
+        python: &'a str,
+        access: &'a Access,
+    ) -> BoxFuture<'a, anyhow::Result<Option<PathBuf>>> {
+        Box::pin(async move {
+            let base = Path::new(&source.dir);
+            match model.kind() {
+                ModelKind::Hub => {
+                    if let Some(warning) = path_warning(source, model) {
+                        tracing::warn!(target: "mosec", "stage {stage}: model_files: {warning}");
+                    }
+                    if model.revision.is_some() {
+                        tracing::warn!(%model, "only a cluster applies `model_files`, so this worker may load another revision");
+                    }
+                    Ok(None)
                 }
-                if model.revision.is_some() {
-                    tracing::warn!(%model, "only a cluster applies `model_files`, so this worker may load another revision");
+                ModelKind::Path => match local_dir(base, model) {
+                    Some(dir) => Ok(Some(dir)),
+                    None => bail!(
+                        "model_files: there is no file or directory {}: set `path` relative to the script",
+                        base.join(&model.path).display()
+                    ),
+                },
+                ModelKind::S3 | ModelKind::Http => {
+                    let key = (stage.to_owned(), hash_of(std::slice::from_ref(model)));
+                    let mut dirs = self.0.lock().await;
+                    if let Some(files) = dirs.get(&key) {
+                        return Ok(Some(files.dir.clone()));
+                    }
+                    let files = download(model.clone(), base.to_owned(), python, access).await;
+                    let files =
+                        files.map_err(|error| anyhow!("cannot get the model files of {model}: {error}"))?;
+                    Ok(Some(dirs.entry(key).or_insert(files).dir.clone()))
                 }
-                Ok(None)
             }
-            ModelKind::Path => match local_dir(base, model) {
-                Some(dir) => Ok(Some(dir)),
-                None => bail!(
-                    "model_files: there is no file or directory {}: set `path` relative to the script",
-                    base.join(&model.path).display()
-                ),
-            },
-            ModelKind::S3 | ModelKind::Http => {
-                let key = (stage.to_owned(), hash_of(std::slice::from_ref(model)));
-                let mut dirs = self.0.lock().await;
-                if let Some(files) = dirs.get(&key) {
-                    return Ok(Some(files.dir.clone()));
-                }
-                let files = download(model.clone(), base.to_owned(), python, access).await;
-                let files =
-                    files.map_err(|error| anyhow!("cannot get the model files of {model}: {error}"))?;
-                Ok(Some(dirs.entry(key).or_insert(files).dir.clone()))
-            }
-        }
+        })
     }
 }
 

@@ -263,33 +263,38 @@ impl ModelStore {
     }
 
     /// Removes unused files after changes of the topology, and when the disk fills up.
-    pub async fn sync_with_topology(self: Arc<Self>, mut topology: watch::Receiver<Arc<Topology>>) {
-        self.topology.get_or_init(|| topology.clone());
-        topology.mark_changed();
-        let mut space = SpaceWatch::new(self.blobs.clone());
-        loop {
-            tokio::select! {
-                result = topology.changed() => match result {
-                    Ok(()) => tokio::time::sleep(REMOVAL_DELAY).await,
-                    Err(_) => return,
-                },
-                () = self.copies.released.notified() => tokio::time::sleep(REMOVAL_DELAY).await,
-                () = space.shrunk() => {}
-            }
-            if let Some(required) = self.required() {
-                let (copies, kept) = (self.copies.cache.clone(), required.clone());
-                self.remove(move |_| {
-                    copies.remove_unused(&kept)?;
-                    copies.restore_headroom(0, &BTreeSet::new())
-                })
-                .await;
-                let kept = required.clone();
-                self.remove(move |views| views.remove_unused(&kept)).await;
-                // A separate step, because the space of a view is free only after the removal of its blobs.
-                self.remove(move |views| views.restore_headroom(0, &required))
+    pub fn sync_with_topology(
+        self: Arc<Self>,
+        mut topology: watch::Receiver<Arc<Topology>>,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            self.topology.get_or_init(|| topology.clone());
+            topology.mark_changed();
+            let mut space = SpaceWatch::new(self.blobs.clone());
+            loop {
+                tokio::select! {
+                    result = topology.changed() => match result {
+                        Ok(()) => tokio::time::sleep(REMOVAL_DELAY).await,
+                        Err(_) => return,
+                    },
+                    () = self.copies.released.notified() => tokio::time::sleep(REMOVAL_DELAY).await,
+                    () = space.shrunk() => {}
+                }
+                if let Some(required) = self.required() {
+                    let (copies, kept) = (self.copies.cache.clone(), required.clone());
+                    self.remove(move |_| {
+                        copies.remove_unused(&kept)?;
+                        copies.restore_headroom(0, &BTreeSet::new())
+                    })
                     .await;
+                    let kept = required.clone();
+                    self.remove(move |views| views.remove_unused(&kept)).await;
+                    // A separate step, because the space of a view is free only after the removal of its blobs.
+                    self.remove(move |views| views.restore_headroom(0, &required))
+                        .await;
+                }
             }
-        }
+        })
     }
 
     /// Returns the views and copies that must stay. `None` before the first topology, because any view may be required.
@@ -315,7 +320,7 @@ impl ModelStore {
         removal: impl FnOnce(&Cache) -> io::Result<T> + Send + 'static,
     ) -> Option<T> {
         let store = self.clone();
-        let task = tokio::task::spawn_blocking(move || {
+        let task = mosec_tasks::spawn_blocking(move || {
             let result = removal(&store.views);
             store
                 .bytes

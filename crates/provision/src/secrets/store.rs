@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use mosec_tasks::spawn_blocking;
 use mosec_types::spec::SecretUse;
 use mosec_types::{NodeId, PipelineSpec, StageKey, Topology};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
-use tokio::task::spawn_blocking;
 
 use super::files::FilesRoot;
 use super::saved::{NodeKey, SavedSecrets, Values};
@@ -95,13 +95,19 @@ impl SecretStore {
     }
 
     /// Returns the secrets of a stage that has no replica here yet, without keeping them.
-    pub async fn fetch(&self, spec: &PipelineSpec, stage: StageKey) -> Result<StageSecrets, SecretError> {
-        let Some(Need { uses, .. }) = Need::of(spec, stage) else {
-            return Ok(StageSecrets::default());
-        };
-        let values = (self.0.fetch)(stage).await?;
-        self.run(|inner| StageSecrets::new(uses, values, inner.key.clone(), inner.files.clone()))
-            .await
+    pub fn fetch<'a>(
+        &'a self,
+        spec: &'a PipelineSpec,
+        stage: StageKey,
+    ) -> BoxFuture<'a, Result<StageSecrets, SecretError>> {
+        Box::pin(async move {
+            let Some(Need { uses, .. }) = Need::of(spec, stage) else {
+                return Ok(StageSecrets::default());
+            };
+            let values = (self.0.fetch)(stage).await?;
+            self.run(|inner| StageSecrets::new(uses, values, inner.key.clone(), inner.files.clone()))
+                .await
+        })
     }
 
     async fn load(&self, Need { id, stage, uses }: Need) -> Result<StageSecrets, SecretError> {
@@ -130,28 +136,34 @@ impl SecretStore {
     /// Keeps exactly the values that the replicas of `node` need, until the sender of `topology` is dropped.
     ///
     /// Only this task changes the saved values, so a replica that starts late cannot leave a file behind.
-    pub async fn sync_with_topology(self, node: NodeId, mut topology: watch::Receiver<Arc<Topology>>) {
-        let mut kept = None;
-        let mut unsaved = Vec::new();
-        loop {
-            let current = topology.borrow_and_update().clone();
-            let needs = Need::all_of(&current, &node);
-            let ids: BTreeSet<_> = needs.iter().map(|need| need.id.clone()).collect();
-            // Before the first topology is known, any value may be needed.
-            if current.version > 0 && kept.as_ref() != Some(&ids) {
-                self.retain(ids.clone()).await;
-                (kept, unsaved) = (Some(ids), needs);
-            }
-            for need in std::mem::take(&mut unsaved) {
-                if !self.save(need.clone()).await {
-                    unsaved.push(need);
+    pub fn sync_with_topology(
+        self,
+        node: NodeId,
+        mut topology: watch::Receiver<Arc<Topology>>,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut kept = None;
+            let mut unsaved = Vec::new();
+            loop {
+                let current = topology.borrow_and_update().clone();
+                let needs = Need::all_of(&current, &node);
+                let ids: BTreeSet<_> = needs.iter().map(|need| need.id.clone()).collect();
+                // Before the first topology is known, any value may be needed.
+                if current.version > 0 && kept.as_ref() != Some(&ids) {
+                    self.retain(ids.clone()).await;
+                    (kept, unsaved) = (Some(ids), needs);
+                }
+                for need in std::mem::take(&mut unsaved) {
+                    if !self.save(need.clone()).await {
+                        unsaved.push(need);
+                    }
+                }
+                tokio::select! {
+                    changed = topology.changed() => if changed.is_err() { return },
+                    () = tokio::time::sleep(RETRY_PAUSE), if !unsaved.is_empty() => {}
                 }
             }
-            tokio::select! {
-                changed = topology.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(RETRY_PAUSE), if !unsaved.is_empty() => {}
-            }
-        }
+        })
     }
 
     /// Loads values and saves them. Returns `false` if this has to be repeated.

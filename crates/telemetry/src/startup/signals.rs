@@ -15,7 +15,7 @@ pub fn stop_on_signal() -> std::io::Result<CancellationToken> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let stop = CancellationToken::new();
     let token = stop.clone();
-    tokio::spawn(async move {
+    mosec_tasks::spawn(async move {
         loop {
             tokio::select! {
                 _ = terminate.recv() => {}

@@ -83,7 +83,7 @@ impl Compressor {
                 (is_complete, decompression, thread_permit, memory_permit)
             };
             let is_complete;
-            (is_complete, decompression, thread_permit, memory_permit) = tokio::task::spawn_blocking(step)
+            (is_complete, decompression, thread_permit, memory_permit) = mosec_tasks::spawn_blocking(step)
                 .await
                 .map_err(|_| ErrorCode::Internal)?;
             *permit = memory_permit;
@@ -135,7 +135,7 @@ impl Compressor {
             drop(thread_permit);
             result
         };
-        Ok(tokio::task::spawn_blocking(task).await??)
+        Ok(mosec_tasks::spawn_blocking(task).await??)
     }
 }
 

@@ -30,7 +30,7 @@ impl EngineActivity {
             tokio::time::sleep(MAX_INTERVAL.min(timeout / 4)).await;
             if self.0.swap(false, Ordering::Relaxed) {
                 let dir = dir.clone();
-                if let Ok(Err(error)) = tokio::task::spawn_blocking(move || create_file(&dir)).await {
+                if let Ok(Err(error)) = mosec_tasks::spawn_blocking(move || create_file(&dir)).await {
                     tracing::debug!(%error, "cannot report the activity of an engine");
                 }
             }

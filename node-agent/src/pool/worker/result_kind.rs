@@ -64,7 +64,7 @@ impl BatchPlace {
         }
         // Only a cancelled call shows that the request waited for a callee. The task is too short to need an owner.
         let place = self.clone();
-        tokio::spawn(async move {
+        mosec_tasks::spawn(async move {
             tokio::time::sleep(CANCELLATION_TIME).await;
             place.record(place.pool.judge(id, status, time), work, affinity, Instant::now());
         });

@@ -142,6 +142,6 @@ impl Replica {
         // Only responses to clients count as activity, and not those with metrics.
         let activity = engine.activity.insert(EngineActivity::default()).clone();
         let report = activity.report(process.socket_dir().to_owned(), self.stage.timeout);
-        Some([tokio::spawn(publish), tokio::spawn(report)].map(AbortOnDropHandle::new))
+        Some([mosec_tasks::spawn(publish), mosec_tasks::spawn(report)].map(AbortOnDropHandle::new))
     }
 }

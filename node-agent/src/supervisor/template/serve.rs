@@ -79,7 +79,7 @@ impl TemplateProcess {
             on_end();
             self.end().await;
             unused.await.ok();
-            tokio::task::spawn_blocking(move || drop(directories)).await.ok();
+            mosec_tasks::spawn_blocking(move || drop(directories)).await.ok();
         });
         Arc::new(template)
     }

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use mosec_shm_ring::now_micros;
-use tokio::task::spawn_blocking;
+use mosec_tasks::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use crate::host::usage::Meter;

@@ -28,7 +28,7 @@ impl Suspicion {
         let replica = replica.clone();
         let templates = templates.clone();
         let worker = worker.clone();
-        AbortOnDropHandle::new(tokio::spawn(async move {
+        AbortOnDropHandle::new(mosec_tasks::spawn(async move {
             let failure = match self {
                 Self::FailedStart(error) => {
                     let ready = (replica.pool.stage, replica.id, WorkerState::Ready);
@@ -73,7 +73,7 @@ impl FirstCall {
     pub(in crate::supervisor) fn watch(worker: Arc<Worker>) -> Self {
         let began = Arc::new(OnceLock::new());
         let result = began.clone();
-        let task = tokio::spawn(async move {
+        let task = mosec_tasks::spawn(async move {
             while worker.depth() == 0 && worker.response_count() == 0 {
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use mosec_api::{Call as _, Service, proto, with_cause};
+use mosec_api::{call, proto, with_cause};
 use mosec_scheduler::reconcile::{AuthorityReport, LeaderState};
 use mosec_scheduler::state::model::tokens;
 use mosec_scheduler::state::{Command, Model, member_account};
@@ -238,9 +238,7 @@ async fn install_everywhere(api: &Api, new: &ClusterCa) -> Result<(), Status> {
                 let channel = api.handle.peers.channel(member, &address);
                 let channel = channel.map_err(|error| Status::internal(error.to_string()))?;
                 let request = Request::new(proto::AuthorityKey::from(new));
-                proto::AuthorityKey::send(Service::new(channel), request)
-                    .await
-                    .map_err(with_cause)
+                call::send(channel, request).await.map_err(with_cause)
             };
             let result = tokio::time::timeout(INSTALL_TIMEOUT, send).await;
             let response = result.unwrap_or_else(|_| Err(Status::unavailable("no response in time")));
@@ -280,7 +278,7 @@ pub(crate) async fn install(
         )
     })?;
     let next_dir = ClusterCa::next_dir(&dir);
-    let stored = tokio::task::spawn_blocking(move || issuer.install(new, &dir)).await;
+    let stored = mosec_tasks::spawn_blocking(move || issuer.install(new, &dir)).await;
     let stored = stored.map_err(|error| Status::internal(error.to_string()))?;
     stored.map_err(|error| {
         let (error, dir) = (with_causes(&error), next_dir.display());

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
+use mosec_tasks::spawn_blocking;
 use mosec_types::text::with_causes;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_postgres::{Client, Config};
 use tokio_postgres_rustls::MakeRustlsConnect;
@@ -77,7 +77,7 @@ async fn connect_to(
         progress: progress.clone(),
         events: events.clone(),
         // The driver has no timers, so it only wakes when it can send or receive.
-        _task: AbortOnDropHandle::new(tokio::spawn(poll_fn(move |context| {
+        _task: AbortOnDropHandle::new(mosec_tasks::spawn(poll_fn(move |context| {
             progress.record();
             if events.fetch_add(1, Ordering::Relaxed) >= FEW_EVENTS {
                 transfers.record();
