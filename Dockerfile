@@ -32,6 +32,7 @@ COPY crates/cli/Cargo.toml crates/cli/
 COPY crates/client-tools/Cargo.toml crates/client-tools/
 COPY crates/commit/Cargo.toml crates/commit/
 COPY crates/dispatch/Cargo.toml crates/dispatch/
+COPY crates/failures/Cargo.toml crates/failures/
 COPY crates/files/Cargo.toml crates/files/
 COPY crates/jobs/Cargo.toml crates/jobs/
 COPY crates/link/Cargo.toml crates/link/
@@ -41,6 +42,7 @@ COPY crates/programs/Cargo.toml crates/programs/
 COPY crates/provision/Cargo.toml crates/provision/
 COPY crates/scheduler/Cargo.toml crates/scheduler/
 COPY crates/shm-ring/Cargo.toml crates/shm-ring/
+COPY crates/tasks/Cargo.toml crates/tasks/
 COPY crates/telemetry/Cargo.toml crates/telemetry/
 COPY crates/tls/Cargo.toml crates/tls/
 COPY crates/types/Cargo.toml crates/types/

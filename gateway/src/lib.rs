@@ -26,9 +26,6 @@ mod options;
 mod pages;
 mod request;
 mod routing;
-#[cfg(test)]
-#[path = "../../tests/support/scenario.rs"]
-mod scenario;
 mod server;
 mod shared;
 

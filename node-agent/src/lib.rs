@@ -4,13 +4,13 @@
 //! - [`upstream`] has one task for the link of each upstream, and passes batches to the [`pool`] of their stage.
 //! - [`reconcile`] starts and stops replicas according to the topology. Each replica has a [`supervisor`] task, which runs
 //!   one worker process at a time.
-//! - [`outliers`] decides which replicas of a pool get no requests, because they fail or are slow.
 //! - [`calls`] has one task for each worker that calls other stages, and turns its calls into requests.
 //! - [`gpus`] finds the GPUs that the node may use, and notices their loss.
 //! - [`logs`] stores the logs of workers, and sends them to the control plane on request.
 //! - [`host`] measures and limits what workers use of the machine.
 //!
 //! [`mosec_provision`] has the code, packages, model files, secrets and sandboxes of replicas.
+//! [`mosec_failures::outliers`] decides which replicas of a pool get no requests, because they fail or are slow.
 
 mod agent;
 mod calls;
@@ -22,12 +22,8 @@ pub mod host;
 mod logs;
 mod metrics;
 mod old_names;
-mod outliers;
 mod pool;
 mod reconcile;
-#[cfg(test)]
-#[path = "../../tests/support/scenario.rs"]
-mod scenario;
 mod status;
 mod supervisor;
 mod tasks;

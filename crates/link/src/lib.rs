@@ -5,8 +5,8 @@ mod status;
 pub mod transport;
 mod values;
 
+pub use mosec_types::AffinityKey;
 pub use status::{LinkError, LinkStats};
 pub use values::{
-    AffinityKey, Batch, Demand, Disposition, Item, ItemResponse, Offer, PartialBatch, Payload, PayloadFile,
-    Room, Window,
+    Batch, Demand, Disposition, Item, ItemResponse, Offer, PartialBatch, Payload, PayloadFile, Room, Window,
 };

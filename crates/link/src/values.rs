@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use mosec_shm_ring::Slice;
 use mosec_types::spec::RouteIndex;
-use mosec_types::{ErrorCode, RequestId, Span, StageIndex, StageKey};
+use mosec_types::{AffinityKey, ErrorCode, RequestId, Span, StageIndex, StageKey};
 
 /// Requests that are sent to one stage together.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,10 +68,6 @@ pub struct Item {
     pub headers: Bytes,
     pub payload: Payload,
 }
-
-/// A hash that is equal for requests that should reach the same replica.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AffinityKey(pub NonZeroU32);
 
 /// Bytes of a request or a response, in this process or in the shared memory of the node.
 #[derive(Debug, Clone)]

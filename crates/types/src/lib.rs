@@ -3,6 +3,7 @@
 //! This crate does no I/O, reads no clock and needs no async runtime. Functions that need the time take it as
 //! an argument.
 
+mod affinity_key;
 pub mod error;
 pub mod feature;
 pub mod id;
@@ -18,6 +19,7 @@ pub mod text;
 pub mod topology;
 pub mod units;
 
+pub use affinity_key::AffinityKey;
 pub use error::ErrorCode;
 pub use id::{
     BundleId, Generation, Incarnation, KeyName, NodeId, PipelineName, ReplicaId, RequestId, Revision,

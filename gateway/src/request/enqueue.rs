@@ -6,9 +6,9 @@ use bytes::Bytes;
 use hyper::{HeaderMap, Method};
 use mosec_dispatch::{
     Fact, Outcome, Payload, Request, Responder, ResponseSink, Returned, StreamState, TracedStages, Tunnel,
-    affinity, pin,
+    pin,
 };
-use mosec_types::{ErrorCode, ReplicaId, RequestId};
+use mosec_types::{AffinityKey, ErrorCode, ReplicaId, RequestId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -158,7 +158,7 @@ impl ReceivedRequest {
         let place = route.nodes.iter().find(|(replica, _)| Some(*replica) == wanted);
         let line = pin::line(place.map(|(replica, node)| (*replica, node)));
         if place.is_some() {
-            self.replica = ReplicaChoice::Pinned(affinity::key_of(line.as_bytes()));
+            self.replica = ReplicaChoice::Pinned(AffinityKey::of(line.as_bytes()));
         }
         self.first_lines = [&self.first_lines, line.as_bytes()].concat().into();
     }
@@ -174,7 +174,7 @@ impl ReceivedRequest {
             first_lines: self.first_lines.clone(),
         });
         self.replica = ReplicaChoice::Session(Box::new(SessionBinding {
-            key: affinity::key_of(line.as_bytes()),
+            key: AffinityKey::of(line.as_bytes()),
             node,
             revision: owner.stage.revision,
             target: None,

@@ -6,8 +6,8 @@ use hyper::HeaderMap;
 use hyper::header::{COOKIE, HeaderValue};
 use hyper::http::request::Parts;
 use memchr::memmem;
+use mosec_dispatch::AffinityKey;
 use mosec_dispatch::pin::{self, Owner};
-use mosec_dispatch::{AffinityKey, affinity};
 use mosec_types::spec::{Affinity, Sessions};
 
 use super::response_id::SEPARATOR;
@@ -59,7 +59,7 @@ pub(crate) fn affinity_key(route: &Route, headers: &HeaderMap) -> Option<Affinit
             headers.get(STORED_AFFINITY)?.to_str().ok()?.parse().ok()?,
         ))
     };
-    value.map(affinity::key_of).or_else(stored)
+    value.map(AffinityKey::of).or_else(stored)
 }
 
 pub(super) fn find_cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {

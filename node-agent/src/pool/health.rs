@@ -1,4 +1,4 @@
-//! Hot path. Keeps requests from replicas that fail or are slow, as [`crate::outliers`] decides.
+//! Hot path. Keeps requests from replicas that fail or are slow, as [`mosec_failures::outliers`] decides.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 use super::worker::Worker;
 use super::{Pool, PoolState};
-use crate::outliers::{Access, Attempt, Outliers, QueueLimits, Repeat};
 use crate::status::StatusBoard;
+use mosec_failures::outliers::{Access, Attempt, Outliers, QueueLimits, Repeat};
 
 /// Number of remembered requests with a failed call. Their callers usually respond at once.
 const MAX_EXCUSED: usize = 1024;

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::worker::Worker;
 use super::worker::batch::QueuedRequest;
 use super::{Pool, PoolState};
-use crate::outliers::Access;
+use mosec_failures::outliers::Access;
 
 /// The settings of a pool whose workers have `affinity`.
 #[derive(Clone, Copy)]

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::worker::Worker;
 use super::worker::batch::QueuedRequest;
 use super::{Pool, PoolState};
-use crate::outliers::Access;
+use mosec_failures::outliers::Access;
 
 pub(super) struct SharedPlaces {
     /// No other lock is taken while this one is held.

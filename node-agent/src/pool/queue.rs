@@ -20,7 +20,7 @@ use super::retries::return_to_owners;
 use super::worker::Worker;
 use super::worker::batch::{BatchPlace, QueuedRequest};
 use super::{Pool, PoolState};
-use crate::outliers::Access;
+use mosec_failures::outliers::Access;
 
 /// Maximum length of the queue, in full batches. Unless places are shared, each upstream may send a whole window. Usually the
 /// queue is much shorter.

@@ -9,7 +9,7 @@ use super::retries::return_to_owners;
 use super::worker::Worker;
 use super::worker::batch::{BatchPlace, QueuedRequest};
 use super::{Pool, PoolState};
-use crate::outliers::Access;
+use mosec_failures::outliers::Access;
 
 /// A worker with connections that gets no other requests than suspects, because another crash would end all of them.
 pub(super) struct IsolatedWorker {

@@ -65,7 +65,7 @@ mod tests {
 
     use super::*;
     use crate::dispatcher::tests::{Bench, window};
-    use crate::{affinity, pin};
+    use crate::{AffinityKey, pin};
 
     #[tokio::test(start_paused = true)]
     async fn a_session_takes_only_a_place_of_its_own_revision() {
@@ -79,7 +79,7 @@ mod tests {
             bench.dispatcher.set_target(target.0, &target.1, shared);
             let (mut request, _outcome) = bench.request();
             request.headers = pin::session_line(pin::Owner::parse(owner).unwrap(), "scope").into();
-            request.affinity = Some(affinity::key_of(&request.headers));
+            request.affinity = Some(AffinityKey::of(&request.headers));
             assert!(bench.dispatcher.submit_to(&target, request).is_none());
             // The node has not counted the request.
             let room = Room {

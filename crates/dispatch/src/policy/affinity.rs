@@ -5,8 +5,6 @@
 //!
 //! [`pick`] is the rule for engines. Requests for workers wait for their replica in the [queue](super::queue).
 
-use std::num::NonZeroU32;
-
 use mosec_link::AffinityKey;
 use siphasher::sip::SipHasher13;
 
@@ -15,12 +13,6 @@ const MIN_OVERLOAD_REQUESTS: usize = 8;
 /// A candidate is overloaded if its utilization is this many times the mean. With a smaller factor, random differences
 /// would move many requests.
 const OVERLOAD_FACTOR: usize = 2;
-
-/// Returns the key of requests that have `value` in common.
-pub fn key_of(value: &[u8]) -> AffinityKey {
-    let hash = SipHasher13::new().hash(value) as u32;
-    AffinityKey(NonZeroU32::new(hash).unwrap_or(NonZeroU32::MIN))
-}
 
 /// A node or a replica that may get a request.
 #[derive(Debug, Clone, Copy)]
@@ -78,7 +70,7 @@ mod tests {
                 },
             )
         });
-        pick(key_of(&key.to_le_bytes()), candidates)
+        pick(AffinityKey::of(&key.to_le_bytes()), candidates)
     }
 
     #[test]

@@ -5,7 +5,6 @@ pub mod batch;
 pub mod concurrency;
 pub mod credit;
 pub mod cutoff;
-pub mod input_failures;
 pub(crate) mod load;
 pub mod parts;
 pub mod places;

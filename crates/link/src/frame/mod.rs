@@ -47,13 +47,13 @@ use mosec_shm_ring::Slice;
 use mosec_types::id::MAX_NAME_BYTES;
 use mosec_types::spec::{MAX_HEADER_BYTES, MAX_LINK_REQUEST_BYTES, RouteIndex};
 use mosec_types::{
-    ErrorCode, Incarnation, NodeId, RequestId, Revision, Span, SpanKind, StageIndex, StageKey,
+    AffinityKey, ErrorCode, Incarnation, NodeId, RequestId, Revision, Span, SpanKind, StageIndex, StageKey,
 };
 
 pub use self::fields::FrameBuffer;
 use self::fields::{FieldReader, Payloads};
 use self::places::{DEMAND_BYTES, ROOM_BYTES};
-use crate::values::{AffinityKey, Batch, Demand, Disposition, Item, ItemResponse, Payload, Room, Window};
+use crate::values::{Batch, Demand, Disposition, Item, ItemResponse, Payload, Room, Window};
 
 /// Bytes of a header.
 pub const HEADER_BYTES: usize = 32;

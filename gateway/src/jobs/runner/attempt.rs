@@ -10,7 +10,6 @@ use mosec_types::Revision;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::blame::ErrorScope;
 use super::retry::{self, JobRetry};
 use super::send::{RepeatRouting, send};
 use crate::http::reply::{Failure, Reply};
@@ -20,6 +19,7 @@ use crate::metrics::jobs::as_attempt;
 use crate::request::job::JobContext;
 use crate::routing::route::Route;
 use crate::shared::Shared;
+use mosec_failures::blame::ErrorScope;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Pause after an error of the store, or after a job has returned to it.

@@ -2,10 +2,9 @@
 //!
 //! One loop reads the backlog, publishes it, and wakes the [`queue_runner`] of each queue that has work. A queue runner is a task that
 //! compares the [`capacity`] of its route with its [`claim_policy`], and owns a task for each [`attempt`].
-//! After an error, [`retry`] decides about another attempt, and [`blame`] whether the job is at fault.
+//! After an error, [`retry`] decides about another attempt, and [`blame`](mosec_failures::blame) whether the job is at fault.
 
 mod attempt;
-mod blame;
 mod capacity;
 mod claim_policy;
 mod collect;

@@ -16,7 +16,6 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::attempt::{self, End, Evidence, RETRY_PAUSE};
-use super::blame::{ClientResults, ErrorScope, JobBlame, JobLoad, JobRun, Suspect};
 use super::capacity;
 use super::claim_policy::{ClaimPolicy, ClaimedJobs, JobCounts, RouteCapacity};
 use super::send::RepeatRouting;
@@ -24,6 +23,7 @@ use crate::jobs::failure;
 use crate::jobs::queue::JobQueue;
 use crate::metrics::jobs::JobMetrics;
 use crate::shared::Shared;
+use mosec_failures::blame::{ClientResults, ErrorScope, JobBlame, JobLoad, JobRun, Suspect};
 
 /// Interval of the check whether clients still wait, or a replica has become ready.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -96,7 +96,7 @@ impl QueueRunner {
             metrics,
             figures,
             claim_policy: ClaimPolicy::default(),
-            blame: JobBlame::new(),
+            blame: JobBlame::default(),
             singles: VecDeque::new(),
             lines: VecDeque::new(),
             running: JobCounts::default(),

@@ -5,8 +5,8 @@ use std::time::Duration;
 use mosec_jobs::Retry;
 use mosec_types::{ErrorCode, StageSpec};
 
-use super::blame::ErrorScope;
 use crate::http::reply::Failure;
+use mosec_failures::blame::ErrorScope;
 
 /// The pauses double, so an attempt outlasts an overload of half a minute.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);

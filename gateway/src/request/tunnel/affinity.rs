@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use hyper::HeaderMap;
 use mosec_dispatch::AffinityKey;
-use mosec_dispatch::affinity::key_of;
 use mosec_types::ErrorCode;
 use mosec_types::spec::Affinity;
 use serde::Deserialize;
@@ -37,7 +36,7 @@ pub(super) async fn find_key(
     }
     let read = tokio::time::timeout(SCAN_TIMEOUT, body.read_ahead(MAX_SCANNED_BYTES));
     read.await.unwrap_or(Ok(()))?;
-    Ok(find_prompt(&to_standard(&body.copy_start(MAX_SCANNED_BYTES))).map(key_of))
+    Ok(find_prompt(&to_standard(&body.copy_start(MAX_SCANNED_BYTES))).map(AffinityKey::of))
 }
 
 /// Returns the part of a JSON object that all turns of a conversation share. The end of the object may be missing.

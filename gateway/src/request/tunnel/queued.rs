@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::HeaderMap;
 use hyper::header::UPGRADE;
-use mosec_dispatch::{AffinityKey, Tunnel, affinity};
+use mosec_dispatch::{AffinityKey, Tunnel};
 use mosec_types::{ErrorCode, RequestId};
 use tokio::time::{Instant, timeout_at};
 
@@ -146,7 +146,7 @@ impl Tunnels {
 
 /// Returns a key that leads to a random node, and to another one with each move.
 fn key_of_move(request: RequestId, moves: u64) -> AffinityKey {
-    affinity::key_of([request.0.to_le_bytes(), moves.to_le_bytes()].as_flattened())
+    AffinityKey::of([request.0.to_le_bytes(), moves.to_le_bytes()].as_flattened())
 }
 
 /// Returns the error for a request that its stage has ended without a usable response.

@@ -12,10 +12,10 @@ use mosec_types::{ErrorCode, Span, SpanKind, StageIndex};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::outliers::{Access, Repeat, ResultKind};
 use crate::pool::Pool;
 use crate::pool::credit_windows::ExtraCredit;
 use crate::pool::worker::Worker;
+use mosec_failures::outliers::{Access, Repeat, ResultKind};
 
 /// Shorter times are those of a request that has found a free worker. They get no span of their own.
 const MIN_WAIT: Duration = Duration::from_micros(100);

@@ -16,8 +16,8 @@ use super::batch::{BatchPlace, QueuedRequest};
 use super::engine::{Engine, Input};
 use super::response_ends::ResponseEnds;
 use super::{Worker, open_sessions};
-use crate::outliers::ResultKind;
 use crate::pool::Pool;
+use mosec_failures::outliers::ResultKind;
 
 /// Time for which a request stays with a Python worker that has closed its connection without a response. The process is
 /// probably ending, and the way in which it ends decides where the request runs again.

@@ -47,8 +47,8 @@ use self::hang::RunningBatch;
 use self::open_sessions::OpenSessions;
 use self::responses::MIN_RESPONSE_BYTES;
 use crate::metrics::WorkerMetrics;
-use crate::outliers::{Access, Diagnosis, ResultKind};
 use crate::pool::Pool;
+use mosec_failures::outliers::{Access, Diagnosis, ResultKind};
 
 /// Maximum number of request ids in the message about an ended worker. They take a quarter of the longest log line.
 const MAX_LOGGED_IDS: usize = 240;

@@ -2,7 +2,7 @@
 
 use mosec_dispatch::TunnelResponse;
 
-use crate::outliers::FailureKind;
+use mosec_failures::outliers::FailureKind;
 
 #[derive(Debug, Default)]
 pub(crate) struct ResponseEnds {

@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use super::Worker;
 use super::batch::{BatchPlace, QueuedRequest, WorkerBatch};
 use super::response_ends::parse_status;
-use crate::outliers::{Attempt, FailureKind, ResultKind};
 use crate::pool::Pool;
+use mosec_failures::outliers::{Attempt, FailureKind, ResultKind};
 
 /// Time in which a caller cancels the calls of a request that has timed out.
 const CANCELLATION_TIME: Duration = Duration::from_millis(100);

@@ -3,7 +3,7 @@
 use mosec_types::worker::trim_error;
 
 use super::Run;
-use crate::outliers::{Ejection, FailureKind};
+use mosec_failures::outliers::{Ejection, FailureKind};
 
 impl Run<'_> {
     pub(super) fn record_exception(&mut self, text: String) {

@@ -9,7 +9,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{Run, next_event};
-use crate::outliers::Diagnosis;
 use crate::pool::replicas::ReplacementPermit;
 use crate::pool::worker::Worker;
 use crate::supervisor::exit::Exit;
@@ -17,6 +16,7 @@ use crate::supervisor::recycle::{self, RecycleLimits};
 use crate::supervisor::replica::{Replica, ShutdownTokens};
 use crate::supervisor::stop::STOP_TIMEOUT;
 use crate::supervisor::template::stall;
+use mosec_failures::outliers::Diagnosis;
 
 /// Interval of the checks whether a worker has reached a limit.
 const LIMITS_INTERVAL: Duration = Duration::from_millis(200);

@@ -190,7 +190,6 @@ impl<T: Queued> Queue<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::affinity;
 
     #[test]
     fn a_million_keys_neither_spread_nor_grow_the_memory() {
@@ -205,7 +204,7 @@ mod tests {
     fn a_key_may_use_twice_its_share_of_the_candidates() {
         for (keys, expected) in [(40, 1), (16, 1), (10, 2), (5, 4), (2, 8)] {
             let mut recent = RecentKeys::default();
-            let arrivals = (0..2000u32).map(|number| affinity::key_of(&(number % keys).to_le_bytes()));
+            let arrivals = (0..2000u32).map(|number| AffinityKey::of(&(number % keys).to_le_bytes()));
             let width = arrivals.map(|key| recent.record(key, 8)).skip(1000).max();
             assert_eq!(width, Some(expected), "{keys} keys");
         }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use mosec_types::spec::Batching;
-use mosec_types::{ErrorCode, StageIndex};
+use mosec_types::{AffinityKey, ErrorCode, StageIndex};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::sync::oneshot;
@@ -96,7 +96,7 @@ impl Bench {
     fn push_to(&mut self, home: Option<u64>, ids: impl IntoIterator<Item = u64>, class: QueueClass) {
         for id in ids {
             let mut request = self.request(id, class);
-            request.affinity = Some(crate::affinity::key_of(&id.to_le_bytes()));
+            request.affinity = Some(AffinityKey::of(&id.to_le_bytes()));
             request.stream = crate::StreamState::new(Duration::from_secs(3));
             self.queue.push_to(home, request, self.now);
         }

@@ -1,10 +1,9 @@
 //! Hot path. Picks the target of a part, and counts parts against credits.
 
 use mosec_link::Offer;
-use mosec_types::StageKey;
+use mosec_types::{AffinityKey, StageKey};
 
 use super::{TargetEntry, TargetId, TargetRank, Targets};
-use crate::policy::affinity;
 
 /// Sorts offers. The number is a hash of the node's name and the stage, so all upstreams prefer the same node.
 pub(super) type OfferKey = (Offer, u32, TargetId);
@@ -42,7 +41,7 @@ impl<T: Clone> Targets<T> {
                 &stage.revision.0.to_le_bytes(),
                 &stage.stage.0.to_le_bytes(),
             ];
-            (offer, affinity::key_of(&name.concat()).0.get(), id)
+            (offer, AffinityKey::of(&name.concat()).0.get(), id)
         });
         if let Some(old) = std::mem::replace(&mut entry.parts.key, key) {
             self.offers.remove(&old);

@@ -322,7 +322,7 @@ fn affinity_depends_on_names_and_skips_paused_targets() {
     for value in 0..20 {
         let pick = |targets: &Targets<&str>| {
             targets
-                .pick_by_affinity(affinity::key_of(&[value]), |name| name)
+                .pick_by_affinity(AffinityKey::of(&[value]), |name| name)
                 .unwrap()
         };
         let (mut first, second) = (named(["a", "b", "c"]), named(["c", "a", "b"]));

@@ -9,8 +9,8 @@ use hyper::header::{
     HeaderValue, LOCATION, SET_COOKIE, USER_AGENT,
 };
 use hyper::{HeaderMap, Method, StatusCode, Uri};
+use mosec_dispatch::AffinityKey;
 use mosec_dispatch::pin::{self, Owner};
-use mosec_dispatch::{AffinityKey, affinity};
 use mosec_types::spec::Sessions;
 use mosec_types::{ErrorCode, ReplicaId, RequestId};
 
@@ -141,7 +141,7 @@ pub(super) fn key_of_new_session(route: &Route, request: &Inbound, id: RequestId
         }
         _ => id.to_hex(),
     };
-    Some(affinity::key_of(text.as_bytes()))
+    Some(AffinityKey::of(text.as_bytes()))
 }
 
 /// Removes the header in which the agent names the replica of a response.

@@ -20,11 +20,11 @@ const MAX_DOUBLINGS: u32 = 8;
 
 /// The state of a replica that has failed its trials while others succeeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Ejection {
+pub struct Ejection {
     /// The last failure.
-    pub(crate) fault: FailureKind,
+    pub fault: FailureKind,
     /// Grows each time that the replica should be restarted.
-    pub(crate) restarts: u32,
+    pub restarts: u32,
 }
 
 impl Ejection {

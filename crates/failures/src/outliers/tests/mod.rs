@@ -6,7 +6,7 @@ mod scenarios;
 
 use std::time::Duration;
 
-use mosec_dispatch::AffinityKey;
+use mosec_types::AffinityKey;
 use mosec_types::RequestId;
 use mosec_types::peers::Peers;
 use rand::rngs::StdRng;
@@ -266,7 +266,7 @@ fn a_broken_replica_is_found_among_bad_inputs() {
 #[test]
 fn one_session_cannot_eject_the_only_replica_of_a_node() {
     let mut stage = Stage::new(0);
-    stage.affinity = Some(mosec_dispatch::affinity::key_of(b"session"));
+    stage.affinity = Some(mosec_types::AffinityKey::of(b"session"));
     assert_eq!(
         stage.run(60, |replica| fails_if(replica == 0)).was_ejected,
         [false; 4]
@@ -330,7 +330,7 @@ fn attempt(result_kind: ResultKind, access: Access, key: u32) -> Attempt {
         result_kind,
         access,
         time: Duration::ZERO,
-        affinity: Some(mosec_dispatch::affinity::key_of(&key.to_le_bytes())),
+        affinity: Some(mosec_types::AffinityKey::of(&key.to_le_bytes())),
     }
 }
 

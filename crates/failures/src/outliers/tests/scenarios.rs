@@ -85,11 +85,7 @@ impl StageScenario {
     /// Returns true in this percentage of the calls.
     fn draw(&mut self, percent: u32) -> bool {
         self.draws += 1;
-        mosec_dispatch::affinity::key_of(&self.draws.to_le_bytes())
-            .0
-            .get()
-            % 100
-            < percent
+        mosec_types::AffinityKey::of(&self.draws.to_le_bytes()).0.get() % 100 < percent
     }
 
     fn review(&mut self) -> Vec<Reviewed> {

@@ -2,7 +2,7 @@
 
 use std::mem::take;
 
-use mosec_dispatch::AffinityKey;
+use mosec_types::AffinityKey;
 use mosec_types::ReplicaId;
 use mosec_types::peers::{StrictTally, Tally};
 use tokio::time::Instant;
@@ -17,7 +17,7 @@ const CLEAN_RUN: u32 = 16;
 
 impl Outliers {
     /// Records the end of a batch. Returns whether a review is needed. Otherwise, one each second is enough.
-    pub(crate) fn record(&mut self, replica: ReplicaId, attempt: Attempt, now: Instant) -> bool {
+    pub fn record(&mut self, replica: ReplicaId, attempt: Attempt, now: Instant) -> bool {
         match attempt.result_kind {
             ResultKind::Neutral => return false,
             ResultKind::FailedRepeat(job) => {

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use mosec_dispatch::{AffinityKey, affinity};
+use mosec_types::AffinityKey;
 use mosec_types::peers::Tally;
 use tokio::time::Instant;
 
@@ -106,7 +106,7 @@ impl Quarantine {
             Some(_) => others.successes >= TRIAL_GAP && now >= self.last_failure + MIN_TIME,
             None => {
                 // The gaps grow irregularly, so that the trials do not follow a rhythm of bad inputs.
-                let random = affinity::key_of(&self.trials.to_le_bytes()).0.get();
+                let random = AffinityKey::of(&self.trials.to_le_bytes()).0.get();
                 let gap = (self.trials / 2 + random % (2 * self.trials + 1)) % TRIAL_GAP;
                 others.successes > 0 && others.total() > gap
             }

@@ -1,6 +1,6 @@
 //! The state of each rule for one replica. Pure.
 
-use mosec_dispatch::input_failures::is_unusual_streak;
+use crate::input_failures::is_unusual_streak;
 use mosec_types::peers::Tally;
 use tokio::time::Instant;
 
@@ -35,10 +35,10 @@ pub(super) struct ReplicaHealth {
 
 /// The findings about a replica that its status shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Diagnosis {
-    pub(crate) ejection: Option<Ejection>,
+pub struct Diagnosis {
+    pub ejection: Option<Ejection>,
     /// Its last failure, if it fails far more often than the others. An ejection needs rests, which a busy stage cannot afford.
-    pub(crate) flaky: Option<FailureKind>,
+    pub flaky: Option<FailureKind>,
 }
 
 impl ReplicaHealth {

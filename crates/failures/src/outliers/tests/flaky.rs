@@ -152,7 +152,7 @@ fn bad_inputs_leave_all_replicas_in_use() {
     for rate in [0.01, 0.05, 0.3, 0.6] {
         for seed in 0..SEEDS {
             let (mut stage, mut rng) = three(seed);
-            stage.affinity = (seed % 3 == 0).then(|| mosec_dispatch::affinity::key_of(b"tenant"));
+            stage.affinity = (seed % 3 == 0).then(|| mosec_types::AffinityKey::of(b"tenant"));
             let run = stage.run(40, |_| fails_if(rng.random_bool(rate)));
             assert_eq!([run.was_ejected, run.was_flaky], [[false; 4]; 2], "{rate}");
             let is_even = run.requests[..3].iter().all(|&count| run.share(count) > 0.25);

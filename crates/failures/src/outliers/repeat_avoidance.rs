@@ -30,11 +30,11 @@ const MIN_FAILURES_AMONG_BAD_JOBS: u32 = 15;
 
 /// A run of a job that has failed before.
 #[derive(Clone, Copy)]
-pub(crate) struct Repeat {
+pub struct Repeat {
     /// All runs of a job have this ID.
-    pub(crate) job: RequestId,
-    /// As in [`QueueClass::is_likely_bad`](mosec_dispatch::QueueClass::is_likely_bad).
-    pub(crate) is_likely_bad: bool,
+    pub job: RequestId,
+    /// As in `QueueClass::is_likely_bad` of the dispatcher.
+    pub is_likely_bad: bool,
 }
 
 /// The state of one replica since its last success.

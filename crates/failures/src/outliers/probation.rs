@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use mosec_dispatch::affinity;
+use mosec_types::AffinityKey;
 use mosec_types::peers::Tally;
 use tokio::time::Instant;
 
@@ -134,7 +134,7 @@ impl Probation {
             ejection.record_failed_trial(fault, &mut self.since, now);
         }
         // The gaps are irregular, so that the rests do not follow a rhythm of bad inputs.
-        let random = affinity::key_of(&self.seen.everywhere.total().to_le_bytes())
+        let random = AffinityKey::of(&self.seen.everywhere.total().to_le_bytes())
             .0
             .get();
         let gap = self.gap() * 3 / 4 + random % (self.gap() / 2);

@@ -67,7 +67,7 @@ impl OtherNodes {
 
 impl Outliers {
     /// Returns whether the next report should be sent now.
-    pub(crate) fn take_urgency(&mut self, now: Instant) -> bool {
+    pub fn take_urgency(&mut self, now: Instant) -> bool {
         let Some(report) = self.other_nodes.last_report else {
             return false;
         };
@@ -82,7 +82,7 @@ impl Outliers {
     }
 
     /// Returns the report for the other nodes.
-    pub(crate) fn report(&mut self, now: Instant) -> Peers {
+    pub fn report(&mut self, now: Instant) -> Peers {
         let can_take_over = self.can_take_over(now);
         self.other_nodes.last_report = Some(SentReport {
             time: now,
@@ -105,7 +105,7 @@ impl Outliers {
     }
 
     /// Records the reports of the other nodes.
-    pub(crate) fn set_peers(&mut self, peers: Peers, now: Instant) {
+    pub fn set_peers(&mut self, peers: Peers, now: Instant) {
         self.tally += peers.tally;
         if peers.tally.successes > 0 {
             self.last_success = Some(now);

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mosec_dispatch::AffinityKey;
+use mosec_types::AffinityKey;
 use tokio::time::Instant;
 
 /// At this number, all keys are forgotten. So many fail on all replicas alike, which makes them ordinary bad inputs.

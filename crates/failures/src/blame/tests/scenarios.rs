@@ -26,7 +26,7 @@ struct RouteScenario {
 impl Default for RouteScenario {
     fn default() -> Self {
         Self {
-            blame: JobBlame::new(),
+            blame: JobBlame::default(),
             now: Instant::now(),
             revision: Revision(1),
             clients: ClientResults::default(),
@@ -169,5 +169,5 @@ impl RouteScenario {
 
 #[test]
 fn scenarios_have_their_expected_output() {
-    scenario::run_files::<RouteScenario>("src/jobs/runner/blame/scenarios");
+    scenario::run_files::<RouteScenario>("src/blame/scenarios");
 }

@@ -42,21 +42,21 @@ mod weighted_counts;
 
 use std::collections::BTreeMap;
 
-use mosec_dispatch::input_failures::InputFailureRate;
+use crate::input_failures::InputFailureRate;
 use mosec_types::ReplicaId;
 use mosec_types::peers::{Pressure, Speed, StrictTally, Tally};
 use tokio::time::Instant;
 
-pub(crate) use self::attempt::{Access, Attempt, FailureKind, ResultKind};
-pub(crate) use self::ejection::Ejection;
+pub use self::attempt::{Access, Attempt, FailureKind, ResultKind};
+pub use self::ejection::Ejection;
 use self::failing_keys::FailingKeys;
 use self::flakiness::StageResults;
-pub(crate) use self::overloads::QueueLimits;
+pub use self::overloads::QueueLimits;
 use self::overloads::{Overloads, StageCapacity};
 use self::peers::OtherNodes;
-pub(crate) use self::repeat_avoidance::Repeat;
+pub use self::repeat_avoidance::Repeat;
 use self::repeat_avoidance::RepeatAvoidance;
-pub(crate) use self::replica::Diagnosis;
+pub use self::replica::Diagnosis;
 use self::replica::ReplicaHealth;
 
 /// Successes of other replicas between two trials of one that is ejected or slow. It then gets at most 0.5 % of the requests.
@@ -66,7 +66,7 @@ const MIN_FAILURES: u32 = 3;
 
 /// The replicas of one stage on this node. Their health outlasts their processes.
 #[derive(Default)]
-pub(crate) struct Outliers {
+pub struct Outliers {
     replicas: BTreeMap<ReplicaId, ReplicaHealth>,
     /// The results on all nodes, without the failures of replicas in quarantine.
     tally: Tally,
@@ -118,7 +118,7 @@ impl SuccessRate {
 
 impl Outliers {
     /// `has_affinity`: whether the replicas are workers with `affinity`.
-    pub(crate) fn new(has_affinity: bool) -> Self {
+    pub fn new(has_affinity: bool) -> Self {
         Self {
             failing_keys: has_affinity.then(FailingKeys::default),
             ..Self::default()
@@ -126,7 +126,7 @@ impl Outliers {
     }
 
     /// Returns whether a replica leaves the repeat of a job to the others. The next review then closes it for a moment.
-    pub(crate) fn divert_repeat(&mut self, replica: ReplicaId, repeat: Repeat, now: Instant) -> bool {
+    pub fn divert_repeat(&mut self, replica: ReplicaId, repeat: Repeat, now: Instant) -> bool {
         let remote = self.other_nodes.latest();
         let is_reliable = |it: &ReplicaHealth| it.is_available() && !it.repeats.has_failed_recently(now);
         let has_better = remote.can_take_over || self.replicas.values().any(is_reliable);
@@ -142,13 +142,13 @@ impl Outliers {
     }
 
     /// Sets whether a trial of the replica is running.
-    pub(crate) fn set_trial(&mut self, replica: ReplicaId, is_running: bool) {
+    pub fn set_trial(&mut self, replica: ReplicaId, is_running: bool) {
         if let Some(health) = self.replicas.get_mut(&replica) {
             health.has_trial = is_running;
         }
     }
 
-    pub(crate) fn remove(&mut self, replica: ReplicaId) {
+    pub fn remove(&mut self, replica: ReplicaId) {
         self.replicas.remove(&replica);
         // It may have been the alternative for which repeats wait.
         for health in self.replicas.values_mut() {
@@ -156,16 +156,16 @@ impl Outliers {
         }
     }
 
-    pub(crate) fn ejected(&self) -> usize {
+    pub fn ejected(&self) -> usize {
         self.replicas.values().filter_map(ReplicaHealth::ejection).count()
     }
 
-    pub(crate) fn has_probation(&self) -> bool {
+    pub fn has_probation(&self) -> bool {
         self.replicas.values().any(|it| it.flakiness.probation.is_some())
     }
 
     /// Records the state of some or all queues of the stage.
-    pub(crate) fn record_pressure(&mut self, pressure: Pressure, limits: QueueLimits, now: Instant) {
+    pub fn record_pressure(&mut self, pressure: Pressure, limits: QueueLimits, now: Instant) {
         let capacity = StageCapacity {
             rate: self.rate_of_stage(),
             reliable_capacity: self.fastest_of_stage(now).map_or(0.0, |it| it.capacity),

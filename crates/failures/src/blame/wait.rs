@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use mosec_dispatch::input_failures::is_unusual_streak;
+use crate::input_failures::is_unusual_streak;
 use tokio::time::Instant;
 
 /// Wait if no other job is queued, for each suspect.
@@ -48,11 +48,11 @@ pub(super) enum History {
 
 /// The responses of a revision to requests that are no jobs.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::jobs::runner) struct ClientResults {
-    pub(in crate::jobs::runner) successes: u64,
-    pub(in crate::jobs::runner) failures: u64,
+pub struct ClientResults {
+    pub successes: u64,
+    pub failures: u64,
     /// Whether all requests run the code of the jobs. Otherwise, a success says nothing about them.
-    pub(in crate::jobs::runner) are_like_jobs: bool,
+    pub are_like_jobs: bool,
 }
 
 /// The evidence from the requests of clients during a wait.

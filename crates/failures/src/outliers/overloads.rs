@@ -17,11 +17,11 @@ const LONG_HELP_TIME: Duration = Duration::from_secs(600);
 
 /// The settings that decide how many requests may wait for a stage.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct QueueLimits {
+pub struct QueueLimits {
     /// The capacity of one queue.
-    pub(crate) capacity: u32,
-    pub(crate) timeout: Duration,
-    pub(crate) batch_size: usize,
+    pub capacity: u32,
+    pub timeout: Duration,
+    pub batch_size: usize,
 }
 
 /// The state of the replicas of a stage on all nodes.

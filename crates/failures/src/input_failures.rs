@@ -9,7 +9,7 @@ const UNUSUAL_CHANCE: f64 = 1e-3;
 
 /// The recent share of results that have failed because of their inputs. It mainly depends on the last `MEMORY` results.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct InputFailureRate<const MEMORY: u32>(f64);
+pub(crate) struct InputFailureRate<const MEMORY: u32>(f64);
 
 impl<const MEMORY: u32> InputFailureRate<MEMORY> {
     /// The weight that the share keeps with each result.
@@ -17,7 +17,7 @@ impl<const MEMORY: u32> InputFailureRate<MEMORY> {
 
     /// Adds successes, and failures that the caller attributes to inputs.
     #[inline]
-    pub fn record(&mut self, results: Tally) {
+    pub(crate) fn record(&mut self, results: Tally) {
         let total = f64::from(results.total());
         let kept = match results.total() {
             0 => return,
@@ -30,13 +30,13 @@ impl<const MEMORY: u32> InputFailureRate<MEMORY> {
     }
 
     /// Returns a number from 0 to 1.
-    pub fn get(self) -> f64 {
+    pub(crate) fn get(self) -> f64 {
         self.0
     }
 }
 
 /// Returns whether bad inputs with this `rate` hardly ever cause so many failures in a row.
-pub fn is_unusual_streak(failures: u32, rate: f64) -> bool {
+pub(crate) fn is_unusual_streak(failures: u32, rate: f64) -> bool {
     rate.powf(failures.into()) < UNUSUAL_CHANCE
 }
 

@@ -28,12 +28,12 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use mosec_dispatch::input_failures::InputFailureRate;
+use crate::input_failures::InputFailureRate;
 use mosec_types::Revision;
 use mosec_types::peers::Tally;
 use tokio::time::Instant;
 
-pub(super) use self::wait::ClientResults;
+pub use self::wait::ClientResults;
 use self::wait::{History, Overdue, SuspectWait};
 
 /// Failed runs after which a job is to blame, unless a neighbor may have caused the last one.
@@ -62,7 +62,7 @@ const IDLE_TIME: Duration = Duration::from_secs(5);
 
 /// The requests that a server error affects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ErrorScope {
+pub enum ErrorScope {
     /// It affects only the requests of one call, such as an exception in `forward`.
     Contained,
     /// It affects all requests of a replica, such as an exception in `step`.
@@ -73,22 +73,22 @@ pub(super) enum ErrorScope {
 
 /// A run of a job that has ended.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct JobRun<'a> {
-    pub(super) started: Instant,
-    pub(super) revision: Revision,
+pub struct JobRun<'a> {
+    pub started: Instant,
+    pub revision: Revision,
     /// The batch of a line. All single jobs count as the same work.
-    pub(super) batch: Option<&'a str>,
+    pub batch: Option<&'a str>,
     /// The time that the job has spent in the queue.
-    pub(super) waited: Duration,
+    pub waited: Duration,
     /// Whether the store is known to have a successful line of the batch.
-    pub(super) has_batch_succeeded: bool,
+    pub has_batch_succeeded: bool,
 }
 
 /// The failures of a job that is repeated.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Suspect {
+pub struct Suspect {
     /// The revision of its last failure.
-    pub(super) revision: Revision,
+    pub revision: Revision,
     failed_at: Instant,
     /// Excludes those of probes.
     failures: u32,
@@ -116,18 +116,18 @@ enum Probe {
 
 /// The jobs of a route at this gateway.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct JobLoad {
+pub struct JobLoad {
     /// Includes the repeats.
-    pub(super) running: usize,
+    pub running: usize,
     /// No repeat starts while this many jobs run.
-    pub(super) max_running: usize,
+    pub max_running: usize,
     /// Whether further jobs wait, which could succeed.
-    pub(super) has_backlog: bool,
+    pub has_backlog: bool,
     /// Whether there may be several nodes. The last run of a job then waits for [`TAKEOVER_TIME`].
-    pub(super) is_cluster: bool,
-    pub(super) clients: ClientResults,
+    pub is_cluster: bool,
+    pub clients: ClientResults,
     /// The revision that gets all requests. `None` during a rollout.
-    pub(super) revision: Option<Revision>,
+    pub revision: Option<Revision>,
 }
 
 /// The success that has started last.
@@ -138,7 +138,7 @@ struct LatestSuccess {
 }
 
 /// The suspects of one route. `T` is a job.
-pub(super) struct JobBlame<T> {
+pub struct JobBlame<T> {
     waiting: Vec<(T, Suspect)>,
     /// The running repeats, by their [`Suspect::isolation`].
     repeats: [usize; GROUP_SIZES.len()],
@@ -160,8 +160,8 @@ pub(super) struct JobBlame<T> {
     bad_batches: Vec<String>,
 }
 
-impl<T> JobBlame<T> {
-    pub(super) fn new() -> Self {
+impl<T> Default for JobBlame<T> {
+    fn default() -> Self {
         Self {
             waiting: Vec::new(),
             repeats: Default::default(),
@@ -176,9 +176,11 @@ impl<T> JobBlame<T> {
             bad_batches: Vec::new(),
         }
     }
+}
 
+impl<T> JobBlame<T> {
     /// `earlier`: the failures of the job, if this was a repeat.
-    pub(super) fn record_success(&mut self, run: JobRun, earlier: Option<Suspect>, now: Instant) {
+    pub fn record_success(&mut self, run: JobRun, earlier: Option<Suspect>, now: Instant) {
         // The first failure may have been that of a neighbor in its batch.
         if earlier.is_some_and(|it| it.failures > 1) {
             self.bad_in_a_row = 0;
@@ -207,7 +209,7 @@ impl<T> JobBlame<T> {
     ///
     /// `earlier`: its failures if this was a repeat. `crashes`: if this run has crashed its replica, the earlier attempts
     /// of the job in the store, which count as failures too.
-    pub(super) fn judge(
+    pub fn judge(
         &mut self,
         run: JobRun,
         scope: ErrorScope,
@@ -301,12 +303,12 @@ impl<T> JobBlame<T> {
     }
 
     /// Keeps a suspect until its next repeat.
-    pub(super) fn keep(&mut self, job: T, suspect: Suspect) {
+    pub fn keep(&mut self, job: T, suspect: Suspect) {
         self.waiting.push((job, suspect));
     }
 
     /// Returns the suspects that run now. Call [`Self::end_repeat`] for each.
-    pub(super) fn next_repeats(&mut self, load: JobLoad, now: Instant) -> Vec<(T, Suspect)> {
+    pub fn next_repeats(&mut self, load: JobLoad, now: Instant) -> Vec<(T, Suspect)> {
         let are_all_overdue = self.check_overdue(load, now);
         let mut started = Vec::new();
         self.is_backed_up = false;
@@ -386,22 +388,18 @@ impl<T> JobBlame<T> {
         (job, suspect)
     }
 
-    pub(super) fn end_repeat(&mut self, suspect: &Suspect) {
+    pub fn end_repeat(&mut self, suspect: &Suspect) {
         self.repeats[suspect.isolation] -= 1;
     }
 
     /// Returns whether new jobs may start. `slots`: the jobs that the route runs at a time.
-    pub(super) fn admits_jobs(&self, slots: usize) -> bool {
+    pub fn admits_jobs(&self, slots: usize) -> bool {
         let has_room = self.waiting.len() < (MAX_BATCHES + 1) * max_suspects(slots);
         has_room && !self.is_backed_up && self.group_size() == usize::MAX
     }
 
     /// Returns the batches whose lines must stay in the store, or `None` if all must, to leave room for single jobs.
-    pub(super) fn paused_batches(
-        &self,
-        slots: usize,
-        batch_of: fn(&T) -> Option<&str>,
-    ) -> Option<Vec<String>> {
+    pub fn paused_batches(&self, slots: usize, batch_of: fn(&T) -> Option<&str>) -> Option<Vec<String>> {
         let mut counts = BTreeMap::<&str, usize>::new();
         for batch in self.waiting.iter().filter_map(|(job, _)| batch_of(job)) {
             *counts.entry(batch).or_default() += 1;
@@ -412,27 +410,27 @@ impl<T> JobBlame<T> {
     }
 
     /// Removes the waiting suspects that meet a condition.
-    pub(super) fn release(&mut self, condition: impl Fn(&T) -> bool) -> Vec<T> {
+    pub fn release(&mut self, condition: impl Fn(&T) -> bool) -> Vec<T> {
         let released = self.waiting.extract_if(.., |(job, _)| condition(job));
         released.map(|(job, _)| job).collect()
     }
 
-    pub(super) fn repeating(&self) -> usize {
+    pub fn repeating(&self) -> usize {
         self.repeats.iter().sum()
     }
 
-    pub(super) fn waiting(&self) -> usize {
+    pub fn waiting(&self) -> usize {
         self.waiting.len()
     }
 
     /// Returns whether a repeat that starts now would probably fail on any replica, because the latest suspects have.
-    pub(super) fn is_likely_bad(&self, suspect: &Suspect, now: Instant) -> bool {
+    pub fn is_likely_bad(&self, suspect: &Suspect, now: Instant) -> bool {
         // Replicas may have just begun to fail. The repeats of other jobs need some time to show that.
         self.bad_in_a_row >= MANY_BAD_JOBS && !suspect.is_last_run_early(now)
     }
 
     /// Returns the revision of the latest success.
-    pub(super) fn working_revision(&self) -> Option<Revision> {
+    pub fn working_revision(&self) -> Option<Revision> {
         self.latest_success.as_ref().map(|it| it.revision)
     }
 

@@ -67,7 +67,7 @@ impl Route {
     }
 
     fn run(&mut self) -> Ended {
-        let (zero, mut blame, mut queue) = (Instant::now(), JobBlame::new(), 0..self.jobs);
+        let (zero, mut blame, mut queue) = (Instant::now(), JobBlame::default(), 0..self.jobs);
         let (mut running, mut failed, mut runs) =
             (Vec::<Running>::new(), BTreeSet::new(), vec![0; self.jobs]);
         let (mut tick, mut dead_until) = (0, 0);
@@ -287,7 +287,7 @@ fn few_jobs_outlast_an_outage_that_clients_see_and_notice_its_end() {
 
 #[test]
 fn repeats_are_likely_bad_after_several_bad_jobs_until_one_succeeds_after_two_failures() {
-    let (mut blame, now) = (JobBlame::<()>::new(), Instant::now());
+    let (mut blame, now) = (JobBlame::<()>::default(), Instant::now());
     let run = JobRun {
         started: now,
         revision: Revision(1),

@@ -19,11 +19,11 @@ const MAX_UTILIZATION: f64 = 0.8;
 
 /// The result of [`Outliers::review`] for one replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Review {
-    pub(crate) access: Access,
-    pub(crate) diagnosis: Diagnosis,
+pub struct Review {
+    pub access: Access,
+    pub diagnosis: Diagnosis,
     /// The end of its rest, which needs another review.
-    pub(crate) until: Option<Instant>,
+    pub until: Option<Instant>,
 }
 
 /// The state of the stage on all nodes, on which the review of each replica depends.
@@ -44,7 +44,7 @@ struct StageHealth {
 
 impl Outliers {
     /// Reviews each replica in `ready`, which also has the number of batches that it runs at the same time.
-    pub(crate) fn review(&mut self, ready: &[(ReplicaId, u32)], now: Instant) -> Vec<Review> {
+    pub fn review(&mut self, ready: &[(ReplicaId, u32)], now: Instant) -> Vec<Review> {
         self.update(ready, now);
         let stage = self.stage_health(now);
         self.is_calm = true;

@@ -2,23 +2,23 @@
 
 use std::time::Duration;
 
-use mosec_dispatch::AffinityKey;
+use mosec_types::AffinityKey;
 use mosec_types::RequestId;
 
 /// A batch or a connection that has ended.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Attempt {
-    pub(crate) result_kind: ResultKind,
+pub struct Attempt {
+    pub result_kind: ResultKind,
     /// The replica's access level at dispatch.
-    pub(crate) access: Access,
+    pub access: Access,
     /// The duration of the work. Zero if it says nothing about the speed of the replica.
-    pub(crate) time: Duration,
-    pub(crate) affinity: Option<AffinityKey>,
+    pub time: Duration,
+    pub affinity: Option<AffinityKey>,
 }
 
 /// The requests that a replica gets. The pool prefers replicas with a lower level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Access {
+pub enum Access {
     /// The next request, in a batch of its own.
     Trial = 0,
     /// Any request.
@@ -30,7 +30,7 @@ pub(crate) enum Access {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum FailureKind {
+pub enum FailureKind {
     Timeout,
     BrokenStream,
     Status(u16),
@@ -44,7 +44,7 @@ impl FailureKind {
 
 /// The meaning of a response for its replica. If the requests of a batch differ, the variant that is listed last counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ResultKind {
+pub enum ResultKind {
     /// For example an error of the client or of a callee.
     Neutral,
     /// The job has failed before. This starts no quarantine, because one bad input would count several times.
@@ -59,7 +59,7 @@ pub(crate) enum ResultKind {
 
 impl ResultKind {
     /// Returns the kind of a batch that has requests of both kinds.
-    pub(crate) fn and(self, other: Self) -> Self {
+    pub fn and(self, other: Self) -> Self {
         match (self.min(other), self.max(other)) {
             (Self::Failure(fault), Self::Success) => Self::Mixed(fault),
             (_, greater) => greater,
