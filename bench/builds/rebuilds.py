@@ -5,7 +5,6 @@ An edit adds a statement to one function. The builds use Cargo's defaults, so th
 
 import argparse
 import re
-import resource
 import subprocess
 import sys
 import tempfile
@@ -16,6 +15,7 @@ from pathlib import Path
 
 from clones import create_clone, default_environment, resolve
 from figures import log, ratio, spread, table
+from installs import cpu_seconds_of_installs
 
 
 @dataclass(frozen=True)
@@ -69,17 +69,6 @@ def seconds_after(edit: Edit, clone: Path) -> float:
     return time.monotonic() - start
 
 
-def cpu_seconds_of_install(clone: Path) -> float:
-    """Installs the package in the environment `target/installed` of the clone, with an empty build directory."""
-    run(["git", "checkout", "--quiet", "--", "."], clone)
-    run(["rm", "-rf", "target/release", "target/installed"], clone)
-    run([sys.executable, "-m", "venv", "target/installed"], clone)
-    before = resource.getrusage(resource.RUSAGE_CHILDREN)
-    run(["target/installed/bin/pip", "install", "."], clone)
-    after = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
-
-
 def row(name: str, rounds: list[list[float]]) -> list[str]:
     first, *others = zip(*rounds, strict=True)
     cells = [name, spread(first, ".1f"), *(f"{spread(values, '.1f')}; {ratio(values, first)}" for values in others)]
@@ -99,7 +88,7 @@ def measure(directory: Path, options: argparse.Namespace) -> list[list[str]]:
             rounds = [[seconds_after(edit, clone) for clone in clones] for _ in range(options.rounds)]
             rows.append(row(edit.name, rounds))
     if options.only != "edits":
-        rows.append(row("CPU time of `pip install .`", [[cpu_seconds_of_install(clone) for clone in clones]]))
+        rows.append(row("CPU time of `pip install .`", [cpu_seconds_of_installs(clones)]))
     return rows
 
 
