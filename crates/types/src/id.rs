@@ -57,6 +57,7 @@ impl RequestId {
     }
 
     /// Like [`to_hex`](Self::to_hex), but without an allocation.
+    #[inline]
     pub fn hex_digits(self) -> [u8; 16] {
         std::array::from_fn(|index| b"0123456789abcdef"[(self.0 >> (60 - 4 * index)) as usize & 0xf])
     }

@@ -295,9 +295,9 @@ impl RevisionMetrics {
         if spans.len() > MAX_SPANS || super::jobs::is_attempt() {
             return;
         }
-        let mut total = Duration::ZERO;
+        let mut total_micros = 0;
         for (index, span) in spans.iter().enumerate() {
-            total += Duration::from_micros(span.micros.into());
+            total_micros += u64::from(span.micros);
             let is_same = |other: &&Span| other.kind == span.kind && other.stage == span.stage;
             if spans[..index].iter().any(|other| is_same(&other)) {
                 continue;
@@ -305,12 +305,12 @@ impl RevisionMetrics {
             let same = spans[index..].iter().filter(is_same);
             let micros: u64 = same.map(|span| u64::from(span.micros)).sum();
             if let Some(histogram) = self.stage_span(span) {
-                histogram.observe(Duration::from_micros(micros).as_secs_f64());
+                histogram.observe(micros as f64 / 1e6);
             }
         }
         // The gateway needed the rest of the time.
-        self.gateway_span
-            .observe(latency.saturating_sub(total).as_secs_f64());
+        let rest = latency.saturating_sub(Duration::from_micros(total_micros));
+        self.gateway_span.observe(rest.as_secs_f64());
     }
 
     fn stage_span(&self, span: &Span) -> Option<&Histogram> {

@@ -140,7 +140,7 @@ fn read(pid: Pid, name: &str) -> String {
 
 /// Returns a field of `/proc/PID/stat`. They count from the end of the name, which may contain spaces and brackets.
 fn field(stat: &str, index: usize) -> Option<&str> {
-    stat.rsplit_once(") ")?.1.split_ascii_whitespace().nth(index)
+    stat.rsplit_once(')')?.1.split_ascii_whitespace().nth(index)
 }
 
 fn parse_process(pid: Pid, stat: &str) -> Option<Process> {

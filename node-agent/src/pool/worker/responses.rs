@@ -54,7 +54,9 @@ impl Worker {
                 continue;
             };
             let Some(event) = event else {
-                results.extend(request.take().map(|queued| (queued, item)));
+                if let Some(queued) = request.take() {
+                    results.push((queued, item));
+                }
                 continue;
             };
             let mut bytes = event.len();
