@@ -43,7 +43,9 @@ def run(command: list[str], directory: Path) -> str:
 
 
 def find_file(edit: Edit, clone: Path) -> Path:
-    (name,) = run(["git", "grep", "--files-with-matches", "--fixed-strings", edit.signature, "--", "*.rs"], clone).split()
+    (name,) = run(
+        ["git", "grep", "--files-with-matches", "--fixed-strings", edit.signature, "--", "*.rs"], clone
+    ).split()
     return clone / name
 
 
@@ -95,7 +97,9 @@ def measure(directory: Path, options: argparse.Namespace) -> list[list[str]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("commits", metavar="COMMIT", nargs="+", type=resolve)
-    parser.add_argument("--rounds", type=int, choices=range(1, 10), default=3, help="repetitions of each edit, in turns")
+    parser.add_argument(
+        "--rounds", type=int, choices=range(1, 10), default=3, help="repetitions of each edit, in turns"
+    )
     parser.add_argument("--only", choices=["edits", "install"])
     parser.add_argument("--directory", type=Path, help="keep the clones and their builds here")
     options = parser.parse_args()
