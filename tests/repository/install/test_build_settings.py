@@ -1,4 +1,4 @@
-"""Checks that CI runs each test once, and compiles each library once."""
+"""Checks that CI runs each test once, that it compiles each library once, and that each crate compiles by itself."""
 
 import re
 import shutil
@@ -17,6 +17,15 @@ def test_the_wheel_for_tests_has_the_features_of_the_rust_tests():
     wheel = lines(*tree, "--package=mosec-python", "--features=shared-with-tests", "--edges=no-dev")[1:]
     used, compiled = ({line.removesuffix(" (*)") for line in found} for found in (wheel, lines(*tree, "--workspace")))
     assert used - compiled == set(), "add the features of tests to `shared-with-tests` in python-worker/Cargo.toml"
+
+
+@pytest.mark.long
+def test_each_crate_compiles_without_the_features_that_other_crates_request():
+    members = lines("cargo", "tree", "--workspace", "--depth=0", "--prefix=none")
+    packages = [line.split()[0] for line in members if line]
+    check = ["cargo", "check", "--locked", "--all-targets", "--package"]
+    failed = [package for package in packages if subprocess.run([*check, package], cwd=ROOT).returncode]
+    assert packages and failed == []
 
 
 @pytest.mark.skipif(not shutil.which("cargo-nextest"), reason="cargo-nextest is not installed")
