@@ -7,6 +7,7 @@ mod address;
 pub(crate) mod cluster;
 pub(crate) mod credentials;
 mod forward;
+mod handler;
 pub(crate) mod jobs;
 mod limited;
 pub(crate) mod logs;

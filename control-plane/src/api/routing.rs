@@ -4,35 +4,17 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use mosec_api::MAX_MESSAGE_BYTES;
 use mosec_api::call::BytesCodec;
+use tonic::Status;
 use tonic::body::Body;
-use tonic::codec::Codec;
 use tonic::codegen::http;
-use tonic::server::{Grpc, NamedService};
-use tonic::{Request, Response, Status};
+use tonic::server::NamedService;
 use tower::service_fn;
 
 use super::Api;
+use super::handler::{Handler, server};
 use super::service::handler;
-
-type EncodedResponse = BoxFuture<'static, Result<Response<Bytes>, Status>>;
-
-pub(super) enum Handler {
-    /// Gets one encoded message, and returns one.
-    Unary(fn(Arc<Api>, Request<Bytes>) -> EncodedResponse),
-    /// Gets the HTTP request of a call with a stream.
-    Streaming(fn(Arc<Api>, http::Request<Body>) -> BoxFuture<'static, http::Response<Body>>),
-}
-
-/// Returns a server for one call, with the limit for the size of messages.
-pub(super) fn server<C: Codec>(codec: C) -> Grpc<C> {
-    Grpc::new(codec)
-        .max_decoding_message_size(MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(MAX_MESSAGE_BYTES)
-}
 
 /// The service `ControlPlane` of `control.proto`.
 #[derive(Clone)]

@@ -8,7 +8,7 @@ use tonic_prost::ProstCodec;
 use tower::service_fn;
 
 use super::forward::set_user;
-use super::routing::{Handler, server};
+use super::handler::{Handler, server};
 use super::{Api, cluster, credentials, jobs, limited, logs, pipelines, reports, secrets, watch};
 
 /// Returns the handler that passes the decoded `$request` to `$function`.
