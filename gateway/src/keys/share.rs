@@ -33,6 +33,12 @@ impl Share {
         part.max(1)
     }
 
+    /// Returns whether a share of the rate allows as many requests at once as the whole rate does.
+    pub(super) fn is_whole_burst(&self, granted: u32) -> bool {
+        self.rate
+            .is_some_and(|rate| self.part_of(rate.requests(), Some(granted)) == rate.requests().get())
+    }
+
     /// Returns the time in which an empty bucket fills, on its own clock.
     pub(super) fn bucket_size(&self, rate: Rate, granted: Option<u32>) -> Duration {
         interval(rate) * self.part_of(rate.requests(), granted)

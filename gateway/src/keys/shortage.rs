@@ -26,7 +26,8 @@ impl Shortage {
     /// Records that a request exceeds the share. Returns until when it may wait.
     pub(super) fn wait_until(&mut self, arrived: Duration, now: Duration) -> Option<Duration> {
         if arrived > self.last_excess + MAX_WAIT {
-            self.end(now);
+            self.end_urgency();
+            self.allow_waits(now);
         }
         self.last_excess = now;
         let since = *self.since.get_or_insert(now);
@@ -51,9 +52,13 @@ impl Shortage {
         self.last_rejection = Some(now);
     }
 
-    /// Records that the share is large enough. Further requests may then wait again, unless the key is beyond its limits.
-    pub(super) fn end(&mut self, now: Duration) {
+    /// Records that the share is large enough.
+    pub(super) fn end_urgency(&mut self) {
         self.urgent_until = Duration::ZERO;
+    }
+
+    /// Lets further requests wait again, unless the key is beyond its limits.
+    pub(super) fn allow_waits(&mut self, now: Duration) {
         if !self.is_beyond_limits(now) {
             self.since = None;
         }

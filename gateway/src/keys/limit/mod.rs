@@ -171,6 +171,12 @@ impl LocalKeyUse {
             .saturating_sub(self.updated + size)
     }
 
+    /// Returns whether the requests at this gateway would have left less than half of the whole bucket.
+    fn has_used_most_of_burst(&self, share: &Share) -> bool {
+        let until_full = self.whole_full_at.saturating_sub(self.updated);
+        share.rate.is_some_and(|rate| until_full > rate.period() / 2)
+    }
+
     fn granted(&self) -> Option<Limits<u32>> {
         self.grant.map(|it| it.shares)
     }
@@ -257,6 +263,9 @@ impl LocalKeyUse {
         now: Duration,
     ) {
         self.advance(share, now);
+        let had_whole_burst = self
+            .granted()
+            .is_some_and(|shares| share.is_whole_burst(shares.rate));
         self.grant = Some(Grant {
             shares: granted.limits,
             unregained_elsewhere: granted.unregained_elsewhere,
@@ -264,7 +273,12 @@ impl LocalKeyUse {
         });
         let need = self.demand.need;
         if need.rate <= granted.limits.rate && need.parallel <= granted.limits.parallel {
-            self.shortage.end(now);
+            self.shortage.end_urgency();
+            // No grant exceeds the whole rate, so further waits would only slow the client down instead of rejecting it.
+            let exceeds_rate = had_whole_burst && self.has_used_most_of_burst(share);
+            if !exceeds_rate {
+                self.shortage.allow_waits(now);
+            }
         }
     }
 

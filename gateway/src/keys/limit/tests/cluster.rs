@@ -225,3 +225,23 @@ fn a_client_that_waits_as_it_is_told_is_then_accepted_and_gets_its_rate() {
         );
     });
 }
+
+#[test]
+fn a_client_without_pauses_is_rejected_and_not_slowed_down_to_the_rate() {
+    let check = |mut cluster: Cluster, choice: Choice| {
+        let mut gateways = choice.gateways(cluster.share.gateways);
+        let (mut requests, mut rejected) = (0, 0);
+        while cluster.now() < 60 * SECOND {
+            requests += 1;
+            rejected += u32::from(cluster.request(gateways.next().unwrap()).is_err());
+        }
+        assert!(rejected > requests / 2, "{rejected} of {requests}");
+    };
+    for_all_clients(|cluster, choice, _, _| check(cluster, choice));
+    for count in 1..=20 {
+        for gateways in [2, 3, 5] {
+            println!("{count}/s at {gateways} gateways");
+            check(Cluster::new(&format!("{count}/s"), gateways), Choice::Same);
+        }
+    }
+}
