@@ -12,6 +12,8 @@ use serde_json::{Map, Value, json};
 
 /// Maximum length of a value that is shown in full, except for commands and arguments.
 const MAX_VALUE_CHARS: usize = 60;
+/// Number of characters that are shown before the first difference of two long texts.
+const CONTEXT_CHARS: usize = 20;
 
 /// Returns a line for each key that differs, such as `~ stages.decode.replicas: 2 -> 4`. Stages and routes are
 /// identified by name. `replicas`: the number that each stage of the `running` revision is scaled to.
@@ -206,12 +208,26 @@ fn compare_values(path: &str, before: &Value, after: &Value, lines: &mut Vec<Str
         }
         (Value::Null, new) => lines.push(format!("+ {path}: {}", format_value(path, new))),
         (old, Value::Null) => lines.push(format!("- {path}: {}", format_value(path, old))),
-        (old, new) => lines.push(format!(
-            "~ {path}: {} -> {}",
-            format_value(path, old),
-            format_value(path, new)
-        )),
+        (old, new) => lines.push(format!("~ {path}: {}", format_change(path, old, new))),
     }
+}
+
+fn format_change(path: &str, before: &Value, after: &Value) -> String {
+    let (mut old, mut new) = (format_value(path, before), format_value(path, after));
+    // Long texts may differ only in the part that was cut off.
+    if old == new
+        && let (Value::String(before), Value::String(after)) = (before, after)
+    {
+        let pairs = before.chars().zip(after.chars());
+        let common = pairs.take_while(|(old, new)| old == new).count();
+        let start = common.saturating_sub(CONTEXT_CHARS);
+        let rest = |text: &str| {
+            let rest: String = text.chars().skip(start).collect();
+            format!("...{}", format_value(path, &rest.into()))
+        };
+        (old, new) = (rest(before), rest(after));
+    }
+    format!("{old} -> {new}")
 }
 
 fn is_long(value: &Value) -> bool {
@@ -391,6 +407,16 @@ mod tests {
             "+ stages.a.secrets.A: secret:hf",
         ];
         assert_eq!(compare_specs(&before, &after).unwrap(), expected);
+    }
+
+    #[test]
+    fn long_texts_are_shown_from_just_before_their_first_difference() {
+        let document = |version: &str| Value::from(format!("{} has the version {version}", "ä".repeat(100)));
+        let change = format_change("openapi", &document("0.4.0"), &document("0.5.0"));
+        assert_eq!(
+            change,
+            r#"..."ä has the version 0.4.0" -> ..."ä has the version 0.5.0""#
+        );
     }
 
     #[test]
