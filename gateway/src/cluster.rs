@@ -126,7 +126,7 @@ impl Service {
             .control
             .watch_topology(saved.unwrap_or_default(), &tasks, stop_tasks.clone());
         if let Some(cache) = self.topology_cache {
-            tasks.spawn(boxed(cache.save_changes(topology.clone(), stop_tasks.clone())));
+            tasks.spawn(cache.save_changes(topology.clone(), stop_tasks.clone()));
         }
         let metrics_port = Arc::new(self.metrics_port);
         let find_address = metrics_port.clone().find_address();
@@ -147,12 +147,12 @@ impl Service {
             stop_tasks.clone(),
         )));
         if let Some((identity, dir)) = self.identity_to_renew {
-            tasks.spawn(boxed(renew_periodically(
+            tasks.spawn(renew_periodically(
                 self.control,
                 identity,
                 dir,
                 stop_tasks.clone(),
-            )));
+            ));
         }
         let result = self.gateway.run(topology, Some(self.links), stop).await;
         stop_tasks.cancel();

@@ -227,7 +227,7 @@ impl Service {
         let has_saved_topology = saved_topology.version > 0;
         let topology = control.watch_topology(saved_topology, &tasks, done.clone());
         if let Some(cache) = self.topology_cache {
-            tasks.spawn(boxed(cache.save_changes(topology.clone(), done.clone())));
+            tasks.spawn(cache.save_changes(topology.clone(), done.clone()));
         }
         let departure = self.leave_timeout.map(|timeout| Departure {
             control: control.clone(),
@@ -261,15 +261,10 @@ impl Service {
                 let has_registered = acknowledged.borrow().is_some();
                 check_health(has_registered, has_saved_topology, stop.is_cancelled())
             };
-            tasks.spawn(boxed(admin.with_health(check).run(done.clone())));
+            tasks.spawn(admin.with_health(check).run(done.clone()));
         }
         if let Some((identity, dir)) = self.identity_to_renew {
-            tasks.spawn(boxed(renew_periodically(
-                control.clone(),
-                identity,
-                dir,
-                done.clone(),
-            )));
+            tasks.spawn(renew_periodically(control.clone(), identity, dir, done.clone()));
         }
         let (log_requests, received_log_requests) = mpsc::channel(MAX_LOG_REQUESTS);
         let this_agent = (self.node.id.clone(), self.node.incarnation);

@@ -228,7 +228,7 @@ impl Store {
 
     /// Returns notifications to send now, and hides them from all gateways for 30 s.
     pub fn due_webhooks(&self, most: usize) -> BoxFuture<'_, Result<Vec<Webhook>>> {
-        Box::pin(async move { webhooks::take_due(self.db(), most).await })
+        Box::pin(webhooks::take_due(self.db(), most))
     }
 
     /// Records a try. Failed notifications become due again, for an hour.
