@@ -3,6 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -19,6 +20,7 @@ PATH = "/v2/models/m"
 ROUTE = {"route": PATH, "protocol": "open_inference", "max_batch_size": 4}
 # Types of elements in ONNX.
 FLOAT, STRING = 1, 8
+CUDA, CPU = "CUDAExecutionProvider", "CPUExecutionProvider"
 
 
 def write_onnx(path: Path, operator: str = "Neg", element: int = FLOAT, rows: int | bytes = b"n") -> str:
@@ -154,3 +156,48 @@ def test_the_onnx_worker_passes_texts(tmp_path: Path) -> None:
     assert worker.forward({"x": np.array([[b"", "é".encode()]], object)})["y"].tolist() == [["", "é"]]
     with pytest.raises(ClientError, match="UTF-8"):
         worker.forward({"x": np.array([[b"", b"\xff"]], object)})
+
+
+@pytest.mark.filterwarnings("ignore:Specified provider")
+@pytest.mark.parametrize(
+    ("has_cuda", "providers", "devices", "advice"),
+    [
+        (True, [CUDA], "0", "Check the driver"),
+        (True, None, "0", "Check the driver"),
+        (True, [CUDA, CPU], "", "set `gpus`"),
+        (False, None, "GPU-1", "onnxruntime-gpu[cuda,cudnn]"),
+        (True, None, "", None),
+        (True, [CPU], "0", None),
+        (False, None, "", None),
+    ],
+)
+def test_the_onnx_worker_warns_if_it_starts_on_the_cpu(
+    has_cuda: bool,
+    providers: list[str] | None,
+    devices: str,
+    advice: str | None,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    log_records: list[Any],
+) -> None:
+    """The build for the CPU stands in for one whose CUDA cannot start."""
+    loads = []
+    monkeypatch.setattr("onnxruntime.get_available_providers", lambda: [CUDA, CPU] if has_cuda else [CPU])
+    monkeypatch.setattr("onnxruntime.preload_dlls", lambda: loads.append(True))
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", devices)
+    Onnx(write_onnx(tmp_path / "a.onnx"), providers)
+    messages = [record.getMessage() for record in log_records]
+    assert ["on the CPU" in text and advice in text for text in messages] == ([True] if advice else [])
+    assert bool(loads) == (has_cuda and providers != [CPU])
+
+
+def test_the_onnx_worker_warns_if_a_provider_fails_later(tmp_path: Path, log_records: list[Any]) -> None:
+    """Azure's provider stands in for CUDA, because the build for the CPU has it."""
+    from onnxruntime.capi.onnxruntime_pybind11_state import EPFail
+
+    worker = Onnx(write_onnx(tmp_path / "a.onnx"), ["AzureExecutionProvider"])
+    worker._session._sess = Mock(wraps=worker._session._sess, run=Mock(side_effect=EPFail("the device is lost")))
+    for _ in range(2):
+        assert worker.forward({"x": np.float32([[1, 2]])})["y"].tolist() == [[-1, -2]]
+    (record,) = log_records
+    assert "on the CPU, because AzureExecutionProvider has failed" in record.getMessage()

@@ -158,14 +158,92 @@ def test_zero_copy_gives_views_only_if_they_are_aligned() -> None:
     assert sum(not x.flags.writeable for x, _ in model.calls) == 1
 
 
-def test_a_request_that_forward_rejects_fails_alone() -> None:
+@pytest.mark.parametrize(("error", "code"), [(ClientError, errors.BAD_REQUEST), (ValueError, errors.INFERENCE)])
+def test_a_request_that_forward_rejects_fails_alone(error: type[Exception], code: int) -> None:
     def compute(tensors: Any) -> Any:
         if (tensors["x"] < 0).any():
-            raise ClientError("negative")
+            raise error("negative")
         return tensors
 
     responses = run(Model(compute=compute), [message(ROW * sign) for sign in (1, 1, -1, 1)])
-    assert [code for code, _ in responses] == [0, 0, errors.BAD_REQUEST, 0]
+    assert [code for code, _ in responses] == [0, 0, code, 0]
+
+
+def test_a_timeout_is_not_repeated_in_halves() -> None:
+    def compute(_: Any) -> Any:
+        raise errors.MosecTimeoutError
+
+    run(model := Model(compute=compute), [message(ROW)] * 4)
+    assert len(model.calls) == 1
+
+
+def test_squeeze_gives_the_same_shape_for_any_load() -> None:
+    model = Model(compute=lambda tensors: {"x": tensors["x"].squeeze()})
+    for response in run(model, [message(ROW)], [message(ROW)] * 2):
+        assert_result(response, ROW)
+
+
+@pytest.mark.parametrize(
+    "compute",
+    [
+        lambda x: x - x.mean(0),
+        lambda x: x[::-1],
+        lambda x: x[x[:, 0] > 0.5],
+        lambda x: x[:, : 1 + int(x.max() > 0.9)],
+    ],
+    ids=["mean", "order", "filter", "padding"],
+)
+def test_check_rows_gives_each_request_the_answer_that_it_gets_alone(compute: Callable, log_records: list) -> None:
+    model = Model(compute=lambda tensors: {"x": compute(tensors["x"])})
+    model.check_rows = True
+    arrays = [np.float32([[value, 0]] * rows) for value, rows in ((1, 1), (0, 1), (0.7, 9), (0.2, 2))]
+    responses = run(model, [message(x) for x in arrays[:2]], [message(x) for x in arrays[2:]])
+    for response, array in zip(responses, arrays, strict=True):
+        assert_result(response, compute(array))
+    assert ["in its own call" in record.getMessage() for record in log_records] == [True]
+
+
+def test_check_rows_allows_for_rounding_and_reused_outputs() -> None:
+    buffer = np.empty((4, 2), np.float32)
+    model = Model(compute=lambda t: {"x": np.multiply(t["x"], 1 + len(t["x"]) * 1e-6, buffer[: len(t["x"])])})
+    model.check_rows = True
+    responses = run(model, *[[message(ROW * n) for n in (1, 2, 3)]] * 2)
+    assert [round(decode(response)[1]["x"][0, 0]) for response in responses] == [1, 2, 3] * 2
+    assert [len(x) for x, _ in model.calls] == [3, 1, 1] * 2
+
+
+def test_check_rows_repeats_nothing_with_at_most_once() -> None:
+    model, (lines, body) = Model(), message(ROW)
+    model.check_rows = True
+    channel = FakeChannel([[(BOTH, body)] * 2])
+    channel.request_state = lambda _, index: RequestState(index, lines)
+    TensorLoop(channel, model, TensorForward(model), 600, may_repeat=False).run()
+    assert [len(x) for x, _ in model.calls] == [2]
+
+
+@pytest.mark.parametrize(
+    ("nesting", "shape", "has_warning"),
+    [
+        ([4, 3], [3, 4], True),
+        ([1, 2, 2, 3], [1, 3, 2, 2], True),
+        ([2, 6], [3, 4], True),
+        ([3, 4], [3, 4], False),
+        ([12], [3, 4], False),
+        ([1, 12], [3, 4], False),
+        ([3, 4], [1, 3, 4], False),
+        ([3, 4], [3, 2, 2], False),
+        ([3, 2, 2], [3, 4], False),
+    ],
+)
+def test_lists_that_contradict_the_shape_get_a_warning(
+    nesting: list[int], shape: list[int], has_warning: bool, log_records: list
+) -> None:
+    request = pack(entry(shape=shape, data=np.arange(12).reshape(nesting).tolist()))
+    for response in run(Model(size=2, rank=len(shape)), [request], [request]):
+        assert_result(response, np.arange(12, dtype="f4").reshape(shape))
+        warning = decode(response)[0].get("parameters", {}).get("warning", "")
+        assert (f"input 'x' is nested as {nesting}" in warning) == has_warning
+    assert len(log_records) == has_warning
 
 
 @pytest.mark.parametrize(
@@ -262,14 +340,14 @@ def test_damaged_requests_cause_no_server_error(datatype: str) -> None:
         ({"x": np.ones((2, 2))}, "expected FP32 for output 'x', found float64"),
         ({"x": ROW[0]}, "expected the shape"),
         ({"x": ROW}, "expected 2 rows"),
-        ({"x": ROW.repeat(3, 0)}, "expected 2 rows"),
+        ({"x": ROW.repeat(5, 0)}, "expected 2 rows"),
     ],
 )
-def test_a_wrong_result_fails_the_requests_of_its_call(result: Any, text: str) -> None:
-    model = Model(compute=lambda tensors: result if len(tensors["x"]) == 2 else tensors)
-    first, second, other = run(model, [message(ROW), message(ROW), message(ROW[:, :1])])
-    assert first == second and first[0] == errors.WORKER and text in first[1].decode()
-    assert_result(other, ROW[:, :1])
+def test_a_wrong_result_fails_only_the_request_that_causes_it(result: Any, text: str) -> None:
+    model = Model(compute=lambda tensors: result if (tensors["x"] < 0).any() else tensors)
+    (code, payload), other = run(model, [message(-ROW.repeat(2, 0)), message(ROW)])
+    assert code == errors.WORKER and text in payload.decode()
+    assert_result(other, ROW)
 
 
 @pytest.mark.parametrize(("size", "reported", "dims"), [(1, 0, [-1, -1]), (4, 4, [-1])])

@@ -10,48 +10,65 @@ from mosec._process import threads
 from mosec.errors import ClientError
 from mosec.mixin.optional import require
 from mosec.mixin.tensor_worker import TensorMixin
-from mosec.worker import Worker
+from mosec.worker import Worker, worker_label
 
 __all__ = ["Onnx"]
 
 _TYPES = {"bool": "BOOL", "float16": "FP16", "float": "FP32", "double": "FP64", "string": "BYTES"}
 _TYPES |= {f"{kind}{bits}": f"{kind.upper()}{bits}" for kind in ("int", "uint") for bits in (8, 16, 32, 64)}
 # ONNX Runtime has no type of error for shapes that an operator rejects, such as those of a text that is too long.
-_BAD_INPUT = re.compile(r"INVALID_ARGUMENT| broadcast |cannot be reshaped|(dimension|shape) mismatch", re.IGNORECASE)
+_BAD_INPUT = re.compile(
+    r"INVALID_ARGUMENT| broadcast |cannot be reshaped|(dimension|shape) mismatch|unknown category", re.IGNORECASE
+)
 
 
 class Onnx(TensorMixin, Worker):
     """Runs an ONNX file, from which it reads its inputs and outputs. Needs `onnxruntime` or `onnxruntime-gpu`."""
 
-    def __init__(self, file: str | None = None, providers: Sequence[str] | None = None) -> None:
+    check_rows = True
+
+    def __init__(
+        self, file: str | None = None, providers: Sequence[str] | None = None, check_rows: bool | None = None
+    ) -> None:
         """`file`: a path in the stage's `model_files`, or any path if it has none. The default is their only `.onnx`
         file. `providers`: the execution providers of ONNX Runtime. The default is CUDA if available, and the CPU.
+        `check_rows`: if false, requests share calls even if their rows affect each other.
         """
         require("onnxruntime", "Onnx", "onnxruntime")
         import onnxruntime
 
-        available = onnxruntime.get_available_providers()
-        if providers and not all(name in available for name in providers):  # it would fall back to the CPU
-            raise ValueError(f"expected a list with some of {available} as `providers`, found {providers!r}")
-        usual = [name for name in ("CUDAExecutionProvider", "CPUExecutionProvider") if name in available]
+        from mosec._onnx.providers import Providers
+
+        if check_rows is not None:
+            if not isinstance(check_rows, bool):
+                raise TypeError(f"expected true or false as `check_rows`, found {check_rows!r}")
+            self.check_rows = check_rows
+        self._mosec_providers = Providers(providers, worker_label(self))
+        self._mosec_providers.load_libraries()
         options = onnxruntime.SessionOptions()
         # ONNX Runtime ignores this variable. With zero, it uses all cores of the host.
         options.intra_op_num_threads = int(os.environ.get(threads.VARIABLE, "").partition(",")[0] or 0)
         # Idle threads would take the processors from the gateway and from other stages.
         options.add_session_config_entry("session.force_spinning_stop", "1")
+        path = _find_file(file)
         try:
-            self._session = onnxruntime.InferenceSession(_find_file(file), options, providers or usual)
+            self._session = onnxruntime.InferenceSession(path, options, self._mosec_providers.names)
         except Exception as error:
             if "external data" not in str(error).lower():
                 raise
             fix = "list the model's whole directory in `model_files`"
             raise FileNotFoundError(f"the weights are in a separate file: {fix} ({error})") from None
+        self._mosec_providers.check_start(self._session)
         self.inputs = self.inputs or dict(map(_declare, self._session.get_inputs()))
         if not self.outputs:
-            # Exporters often guess the lengths of these axes, and ONNX Runtime does not enforce them either.
+            # Exporters often guess these shapes, and ONNX Runtime does not enforce them either.
             self.outputs = self._mosec_inferred_outputs = dict(map(_declare, self._session.get_outputs()))
         self._names = [output.name for output in self._session.get_outputs()]
-        self.zero_copy = self.zero_copy or type(self).forward is Onnx.forward
+        self._mosec_is_pure = type(self).forward is Onnx.forward
+        self.zero_copy = self.zero_copy or self._mosec_is_pure
+        if self.check_rows and self.max_batch_size > 1:
+            self._mosec_dependence = self._mosec_find_dependence(path)
+            self._mosec_providers.check_call(self._session)
 
     def forward(self, data: Any) -> Any:
         """Takes all inputs of the file, and returns all its outputs. A subclass can add steps around it."""
@@ -63,6 +80,32 @@ class Onnx(TensorMixin, Worker):
                 raise
             shapes = {name: list(array.shape) for name, array in data.items()}
             raise ClientError(f"the model rejects the inputs with the shapes {shapes}: {error}") from None
+        finally:
+            self._mosec_providers.check_call(self._session)
+
+    def _mosec_find_dependence(self, path: str) -> str | None:
+        """Returns the reason why rows of the file could affect each other (ADR 98)."""
+        from mosec._onnx import graph, operators, trial
+        from mosec._tensors.signature import Tensor
+
+        model = graph.read_model(path)
+        if model is None:  # with unknown operators, made-up values could decide how much memory the trial takes
+            return None
+        axes = {node.name: node.shape for node in self._session.get_inputs()}
+        if reason := operators.find_dependence(model, axes):
+            return reason
+        if not self._mosec_is_pure:  # a subclass may arrange its rows in any way
+            return None
+        inputs = [Tensor("input", name, datatype, list(shape)) for name, (datatype, shape) in self.inputs.items()]
+        rows = trial.Trial(self._session, inputs)
+        if reason := rows.find_dependence():
+            return f"{reason} (the inputs have the axes {axes})"
+        # An exporter that has traced `squeeze()` with one row declares too few axes.
+        inferred = getattr(self, "_mosec_inferred_outputs", {})
+        for name, (datatype, shape) in inferred.items():
+            if (rank := rows.ranks.get(name, len(shape))) != len(shape):
+                inferred[name] = datatype, [-1] * rank
+        return None
 
 
 def _find_file(file: str | None) -> str:

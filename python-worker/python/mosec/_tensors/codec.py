@@ -43,7 +43,7 @@ class TensorBatchCodec(BatchCodec):
         if type(request.data) is not TensorRequest:
             return []
         forward = self._forward
-        request.items = request.data.slices(forward.signature.max_rows)
+        request.items = forward.slices_of(request.data)
         request.context._parameters = request.data.head.parameters
         request.batch_keys = [forward.keys.of(each.arrays, request.context, each.head.key) for each in request.items]
         return [each.rows for each in request.items]
@@ -51,6 +51,8 @@ class TensorBatchCodec(BatchCodec):
     def join(self, request: OpenRequest, results: list[Any]) -> Any:
         if len(results) < 2:
             return results[0] if results else request.data
+        if request.data.outputs is not None:
+            return request.data, request.data.outputs
         outputs = {}
         for name in results[0][1]:
             if len(shapes := {arrays[name].shape[1:] for _, arrays in results}) > 1:

@@ -10,12 +10,15 @@ import numpy as np
 from mosec import _facts
 from mosec._batching.forward import Forward
 from mosec._modes import dry_run
+from mosec._tensors.outputs import divide
 from mosec._tensors.requests import LENGTH_HEADER, Decoder, TensorRequest
 from mosec._tensors.responses import model_name
+from mosec._tensors.row_check import RowCheck
 from mosec._tensors.signature import Array, Arrays, Signature, checked_arrays
 from mosec.context import Context, _parse_headers
 from mosec.errors import ClientError, ServerError
-from mosec.worker import Worker
+from mosec.log import internal_logger
+from mosec.worker import Worker, worker_label
 
 # With this header, the gateway asks for the configuration instead of the metadata.
 _CONFIG_HEADER = "mosec-model-config"
@@ -30,6 +33,10 @@ class TensorForward(Forward):
         self.signature = Signature(worker)
         self.decoder = Decoder(self.signature, worker.max_request_items)
         self._is_dry_run = dry_run.is_on()
+        self._has_logged_warning = False
+        self.row_check = RowCheck(self._run, worker_label(worker)) if self.signature.checks_rows else None
+        if self.row_check and (reason := getattr(worker, "_mosec_dependence", None)):
+            self.row_check.separate(reason)
 
     def decode_body(self, flags: int, header_lines: bytes, body: memoryview) -> TensorRequest | bytes:
         """Returns the response if the client asks for a description of the model."""
@@ -38,23 +45,39 @@ class TensorForward(Forward):
         json_bytes, describe = _read_headers(header_lines)
         if describe:
             return json.dumps(describe(self.signature, model_name(flags))).encode()
-        return self.decoder.from_body(body, json_bytes or len(body))
+        request = self.decoder.from_body(body, json_bytes or len(body))
+        if request.warning and not self._has_logged_warning:
+            self._has_logged_warning = True
+            internal_logger().warning("%s %s", worker_label(self._worker), request.warning)
+        return request
+
+    def slices_of(self, request: TensorRequest) -> list[TensorRequest]:
+        if self.row_check and self.row_check.is_dependent:
+            return [request]
+        return request.slices(self.signature.max_rows)
 
     def call(self, data: Any, ctx: Any = None) -> Any:
         """Takes a `TensorRequest` and returns it with its outputs. If the stage batches, both are lists."""
-        requests: list[TensorRequest] = data if self._batching else [data]
+        if not self._batching:
+            return data, self._run([data], [ctx])
+        contexts = ctx or [None] * len(data)
+        if self.row_check:
+            return self.row_check.call(data, contexts)
+        return divide(data, self._run(data, contexts))
+
+    def _run(self, requests: list[TensorRequest], contexts: list[Any]) -> Arrays:
+        """Calls `forward` once. `contexts`: one for each request, if `forward` takes them."""
+        of_rows = []
         if self.takes_context:
-            contexts = ctx if self._batching else [ctx]
-            of_rows = []
             for context, request in zip(contexts, requests, strict=True):
                 context._parameters = request.head.parameters
                 of_rows += [context] * request.rows
-            ctx = of_rows if self._batching else ctx
-        outputs = checked_arrays(self.signature.outputs, super().call(self.inputs_of(requests), ctx), ServerError)
-        return _divide(requests, outputs) if self._batching else (data, outputs)
+        result = super().call(self.inputs_of(requests), of_rows if self._batching else contexts[0])
+        is_one_row = self._batching and len(requests) == 1 and requests[0].rows == 1 and requests[0].head.has_rows
+        return checked_arrays(self.signature.outputs, result, ServerError, is_one_row)
 
     def warm_up(self, example: Any) -> None:
-        for request in self.decoder.from_arrays(example).slices(self.signature.max_rows):
+        for request in self.slices_of(self.decoder.from_arrays(example)):
             context = Context()
             context._batch_key = self.keys.of(request.arrays, context).value if self.keys.methods else None
             self.call(*(([request], [context]) if self._batching else (request, context)))
@@ -82,17 +105,3 @@ def _read_headers(lines: bytes) -> tuple[int, Any]:
     if (text := headers.get(LENGTH_HEADER)) is not None and not (text.isdecimal() and len(text) < 20 and int(text)):
         raise ClientError(f"expected the length of the request's JSON as {LENGTH_HEADER}, found {text!r:.50}")
     return int(text or 0), None
-
-
-def _divide(requests: list[TensorRequest], outputs: Arrays) -> list[tuple[TensorRequest, Arrays]]:
-    results, end = [], 0
-    for request in requests:
-        start, end, own = end, end + request.rows, {}
-        for name, array in outputs.items():
-            # The results of a slice outlive the next call, for which a model may use the same memory.
-            own[name] = array[start:end] if request.rows == request.head.rows else array[start:end].copy()
-        results.append((request, own))
-    for name, array in outputs.items():
-        if len(array) != end:
-            raise ServerError(f"expected {end} rows for output {name!r} as in the inputs, found {len(array)}")
-    return results

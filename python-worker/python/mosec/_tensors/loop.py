@@ -8,11 +8,11 @@ from mosec._batching.batch_loop import BatchLoop, Responses
 from mosec._batching.grouped_batch import GroupedBatches
 from mosec._batching.open_batches import parse_limits
 from mosec._native import Channel
+from mosec._process import gpu_errors
 from mosec._responses.failure import FAILURES
 from mosec._tensors.codec import TensorBatchCodec
 from mosec._tensors.forward import TensorForward
 from mosec._tensors.requests import TensorRequest
-from mosec.errors import ClientError, HTTPError, ValidationError
 from mosec.worker import Worker
 
 
@@ -22,14 +22,20 @@ class TensorLoop(BatchLoop):
     def __init__(
         self, channel: Channel, worker: Worker, forward: TensorForward, timeout: float, may_repeat: bool = True
     ) -> None:
+        # A repetition cannot be noticed if `forward` only runs a model file.
+        may_repeat = may_repeat or getattr(worker, "_mosec_is_pure", False)
+        if forward.row_check:
+            forward.row_check.may_repeat = may_repeat
         super().__init__(channel, worker, forward, timeout, may_repeat, TensorBatchCodec(channel, worker, forward))
         channel.enable_views()
 
     def should_halve(self, error: BaseException) -> bool:
-        """Also finds the request that `forward` has rejected, because arrays cannot hold an error for one of them."""
-        if isinstance(error, ClientError | ValidationError) or (isinstance(error, HTTPError) and error.status < 500):
-            return self.may_repeat and len(self.positions) > 1
-        return super().should_halve(error)
+        """Also finds the request that has caused an error, because arrays cannot hold an error for one of them."""
+        if super().should_halve(error):
+            return True
+        if not isinstance(error, Exception):  # such as a timeout, which each half could take again
+            return False
+        return self.may_repeat and len(self.positions) > 1 and not (self.fatal_reason or gpu_errors.find_fatal(error))
 
     def take_batches(self, open_limits: Mapping[str, int]) -> None:
         limits = parse_limits(open_limits)

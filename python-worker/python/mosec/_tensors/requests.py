@@ -38,6 +38,8 @@ class Head:
     #: Each input with its shape, and its JSON values or its place in the binary data.
     inputs: list[tuple[Tensor, tuple[int, ...], Any]] = field(default_factory=list)
     binary_bytes: int = 0
+    #: False if the first axes of the inputs differ. Such a request counts as one row, and is neither joined nor cut.
+    has_rows: bool = True
 
 
 @dataclass(slots=True)
@@ -50,6 +52,12 @@ class TensorRequest:
     payload_bytes: int = 0
     #: The id as a member of a JSON object, with a comma.
     id: bytes = b""
+    #: For the client and the log.
+    warning: str | None = None
+    #: The request from which this slice was cut.
+    whole: "TensorRequest | None" = None
+    #: Set if the request has run whole in its own call. These outputs replace those of its slices.
+    outputs: Arrays | None = None
 
     def __len__(self) -> int:
         """The limits of open batches measure a request like its payload."""
@@ -58,8 +66,11 @@ class TensorRequest:
     def slices(self, max_rows: int) -> list["TensorRequest"]:
         if self.rows <= max_rows or not max_rows:
             return [self]
-        ranges = ((start, min(start + max_rows, self.rows)) for start in range(0, self.rows, max_rows))
-        return [TensorRequest(self.head, {name: x[a:b] for name, x in self.arrays.items()}, b - a) for a, b in ranges]
+        return [self.cut(start, min(start + max_rows, self.rows)) for start in range(0, self.rows, max_rows)]
+
+    def cut(self, start: int, end: int) -> "TensorRequest":
+        arrays = {name: array[start:end] for name, array in self.arrays.items()}
+        return TensorRequest(self.head, arrays, end - start, whole=self)
 
 
 class Decoder:
@@ -96,14 +107,16 @@ class Decoder:
             names = [tensor.name for tensor, _, data in head.inputs if type(data) is slice]
             problem = f"expected {head.binary_bytes} bytes after the JSON for the binary inputs {names}"
             raise ClientError(f"{problem}, found {len(binary)}: check {LENGTH_HEADER}")
+        warning = None
         for tensor, shape, data in head.inputs:
             if type(data) is slice:
                 arrays[tensor.name] = values.from_binary(tensor, shape, binary[data])
             else:
                 arrays[tensor.name] = values.from_json(tensor, shape, data)
+                warning = warning or values.find_wrong_nesting(tensor, shape, data)
         if rest is None:
             head.inputs = []  # lists need many times the memory of arrays
-        return TensorRequest(head, arrays, head.rows, len(body), id_)
+        return TensorRequest(head, arrays, head.rows, len(body), id_, warning)
 
     def _parse(self, text: memoryview) -> tuple[Head, bytes]:
         try:
@@ -135,6 +148,8 @@ class Decoder:
     def _create_head(self, shapes: dict[str, tuple[int, ...]], parameters: dict[str, Any]) -> Head:
         max_rows, key = self._signature.max_rows, repr(sorted(parameters.items()))
         rows = next(iter(shapes.values()))[0] if max_rows and shapes else 1
+        if self._signature.checks_rows and self._has_other_first_axes(shapes, rows):
+            return Head(1, key + repr(sorted(shapes.items())), MappingProxyType(parameters), has_rows=False)
         for name, tensor in self._signature.inputs.items():
             if (shape := shapes.get(name)) is None:
                 raise ClientError(f"{tensor.label} is missing: expected {tensor.datatype} of the shape {tensor.shape}")
@@ -144,6 +159,11 @@ class Decoder:
                 raise ClientError(f"expected 1 to {self._row_limit} rows for {tensor.label}, found {rows}")
             key += repr(shape[1:])
         return Head(rows, key, MappingProxyType(parameters))
+
+    def _has_other_first_axes(self, shapes: dict[str, tuple[int, ...]], rows: int) -> bool:
+        """An input need not have rows, such as a list of labels with which each row is compared."""
+        is_complete = len(shapes) == len(self._signature.inputs)
+        return is_complete and any(shape[0] != rows for shape in shapes.values())
 
 
 def _field(entry: Any, name: str, kind: type, place: str, default: Any = None) -> Any:

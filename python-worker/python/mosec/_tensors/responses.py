@@ -37,7 +37,10 @@ def encode_outputs(flags: int, request: TensorRequest, arrays: Arrays) -> tuple[
             entries.append(_entry(tensor, array.shape, len(data)))
         else:
             entries.append(b'%b,"data":%b}' % (_entry(tensor, array.shape)[:-1], values.to_json(tensor, array)))
-    return b"".join((b"{", request.id, _model_members(flags), b",".join(entries), b"]}")), pieces
+    parameters = b""
+    if request.warning:
+        parameters = b'"parameters":{"warning":%b},' % json.dumps(request.warning).encode()
+    return b"".join((b"{", request.id, parameters, _model_members(flags), b",".join(entries), b"]}")), pieces
 
 
 def model_name(flags: int) -> str:

@@ -20,15 +20,21 @@ class Tensor:
     def __init__(self, kind: str, name: str, datatype: str, shape: list[int], is_exact: bool = True) -> None:
         self.name, self.datatype, self.shape = name, datatype, shape
         self.label, self.dtype = f"{kind} {name!r}", np.dtype(_DTYPES[datatype])
-        self._fixed = [(axis, size) for axis, size in enumerate(shape) if size >= 0 and is_exact]
+        self._is_exact = is_exact
+        self._fixed = [(axis, size) for axis, size in enumerate(shape) if size >= 0]
 
     def check_shape(self, shape: tuple[int, ...], error: type[MosecError]) -> None:
+        if not self._is_exact:
+            return
         if len(shape) != len(self.shape) or (self._fixed and any(shape[axis] != size for axis, size in self._fixed)):
             hint = ": add the axis of rows" if len(shape) + 1 == len(self.shape) and self.shape[0] < 0 else ""
             raise error(f"expected the shape {self.shape} for {self.label}, found {list(shape)!r:.100}{hint}")
 
-    def to_array(self, value: Any, error: type[MosecError]) -> Array:
-        """Checks a value from user code. Never changes the type of numbers."""
+    def to_array(self, value: Any, error: type[MosecError], is_one_row: bool = False) -> Array:
+        """Checks a value from user code. Never changes the type of numbers.
+
+        `is_one_row`: restores the axis of rows, which `squeeze()` removes only from a call with one row.
+        """
         try:
             if self.datatype == "BYTES":
                 texts = np.asarray(value, object)
@@ -40,6 +46,8 @@ class Tensor:
             raise error(f"expected an array of {self.datatype} for {self.label}: {cause}") from None
         if value.dtype != self.dtype:
             raise error(f'expected {self.datatype} for {self.label}, found {value.dtype}: use astype("{self.dtype}")')
+        if is_one_row and value.ndim + 1 == len(self.shape):
+            value = value[np.newaxis]
         self.check_shape(value.shape, error)
         return value
 
@@ -49,6 +57,7 @@ class Signature:
         """Raises `TypeError` if the worker's `inputs` or `outputs` are invalid."""
         #: Zero if the tensors have no axis of rows.
         self.max_rows: int = worker.max_batch_size if worker.max_batch_size > 1 else 0
+        self.checks_rows = self.max_rows > 0 and worker.check_rows is True  # older classes may use this name
         self.inputs, self.outputs = self._read(worker, "input"), self._read(worker, "output")
 
     def metadata(self, model: str) -> dict[str, Any]:
@@ -90,7 +99,9 @@ class Signature:
         return tensors
 
 
-def checked_arrays(tensors: dict[str, Tensor], values: Any, error: type[MosecError]) -> Arrays:
+def checked_arrays(
+    tensors: dict[str, Tensor], values: Any, error: type[MosecError], is_one_row: bool = False
+) -> Arrays:
     """Returns the declared arrays among the values from a caller, an example or `forward`."""
     if type(values) is not dict and not isinstance(values, Mapping):
         raise error(f"expected a dict with the arrays {list(tensors)}, found {type(values).__name__}")
@@ -98,5 +109,5 @@ def checked_arrays(tensors: dict[str, Tensor], values: Any, error: type[MosecErr
     for name, tensor in tensors.items():
         if name not in values:
             raise error(f"{tensor.label} is missing: expected {list(tensors)}, found {list(values)!r:.200}")
-        arrays[name] = tensor.to_array(values[name], error)
+        arrays[name] = tensor.to_array(values[name], error, is_one_row)
     return arrays

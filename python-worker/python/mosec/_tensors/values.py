@@ -2,8 +2,9 @@
 
 import json
 import math
+import operator
 import struct
-from itertools import chain
+from itertools import accumulate, chain
 from typing import Any
 
 import numpy as np
@@ -54,6 +55,26 @@ def from_json(tensor: Tensor, shape: tuple[int, ...], data: list[Any]) -> Array:
         if type(data[index]) is not _Literal:
             raise _invalid(tensor, data[index])
     return array.reshape(shape)
+
+
+def find_wrong_nesting(tensor: Tensor, shape: tuple[int, ...], data: Any) -> str | None:
+    """Returns a warning if the lists that `from_json` has accepted contradict the shape.
+
+    Lists that only join or divide axes, such as one flat list for each image, leave no doubt about the order.
+    """
+    nesting = []
+    while type(data) is list and data:
+        nesting.append(len(data))
+        data = data[0]
+    if len(nesting) < 2 or 0 in shape:
+        return None
+    # The numbers of lists at each depth.
+    found = set(accumulate(nesting, operator.mul)) - {1}
+    expected = set(accumulate(shape, operator.mul)) - {1}
+    if found <= expected or found >= expected:
+        return None
+    problem = f"the data of {tensor.label} is nested as {nesting}, but was reshaped to its `shape` {list(shape)}"
+    return f"{problem}: transpose the data, or correct the shape"
 
 
 def from_binary(tensor: Tensor, shape: tuple[int, ...], data: memoryview) -> Array:

@@ -15,5 +15,8 @@ class TensorMixin:
     inputs: Mapping[str, tuple[str, Sequence[int]]] = {}
     #: The same for the outputs.
     outputs: Mapping[str, tuple[str, Sequence[int]]] = {}
+    #: Whether some rows of batches also run alone, to check that other rows do not change their results. If they do,
+    #: the worker logs a warning, and from then on runs each request whole and in its own call.
+    check_rows: bool = False
 
     _mosec_tensors = True

@@ -1,0 +1,1 @@
+"""Parts of the worker `mosec.workers.Onnx`. Only its processes import this package."""

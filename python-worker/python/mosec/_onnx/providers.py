@@ -1,0 +1,62 @@
+"""Selects the execution providers of ONNX Runtime, and warns if a model does not run on them."""
+
+import os
+from collections.abc import Sequence
+from typing import Any
+
+import onnxruntime
+
+from mosec.log import internal_logger
+
+_CPU, _CUDA = "CPUExecutionProvider", "CUDAExecutionProvider"
+_NEED_CUDA = {_CUDA, "TensorrtExecutionProvider"}
+_INSTALL = "list `onnxruntime-gpu[cuda,cudnn]` in `requirements`, and not `onnxruntime`"
+
+
+class Providers:
+    """ONNX Runtime replaces a provider that fails, at the start or in any later call, and raises no error."""
+
+    def __init__(self, chosen: Sequence[str] | None, label: str) -> None:
+        """`chosen`: the argument `providers` of the worker. `label`: names the worker in warnings."""
+        available = onnxruntime.get_available_providers()
+        if chosen and not all(name in available for name in chosen):  # it would fall back to the CPU
+            raise ValueError(f"expected a list with some of {available} as `providers`, found {chosen!r}")
+        self.names = list(chosen or (name for name in (_CUDA, _CPU) if name in available))
+        self._is_default = not chosen
+        self._label = label
+        self._in_use: list[str] = []
+
+    def load_libraries(self) -> None:
+        """Loads the CUDA libraries that pip has installed, because they are not on the search path of the system."""
+        # The function exists since ONNX Runtime 1.21.
+        if _NEED_CUDA.intersection(self.names) and hasattr(onnxruntime, "preload_dlls"):
+            onnxruntime.preload_dlls()
+
+    def check_start(self, session: Any) -> None:
+        self._in_use = list(session.get_providers())
+        missing = [name for name in self.names if name not in self._in_use]
+        devices = os.environ.get("CUDA_VISIBLE_DEVICES")
+        hides_gpus = devices in ("", "-1")
+        if self._is_default and hides_gpus:
+            return
+        if missing:
+            fix = "the messages of ONNX Runtime above have the cause"
+            if hides_gpus:
+                fix = "the stage has no GPU, so set `gpus`"
+            elif _CUDA in missing:
+                fix += f". Check the driver, and {_INSTALL}"
+            self._warn(f"{' and '.join(missing)} could not start: {fix}")
+        elif self._is_default and devices and _CUDA not in self.names:
+            self._warn(f"this build of ONNX Runtime cannot use the GPU of the stage: {_INSTALL}")
+
+    def check_call(self, session: Any) -> None:
+        """Hot path. Warns once for each change."""
+        if session.get_providers() == self._in_use:
+            return
+        before = self._in_use
+        self._in_use = list(session.get_providers())
+        self._warn(f"{before[0]} has failed in a call: restart the replica to use it again")
+
+    def _warn(self, cause: str) -> None:
+        place = "the CPU" if self._in_use[0] == _CPU else self._in_use[0]
+        internal_logger().warning("%s runs its model on %s, because %s", self._label, place, cause)
