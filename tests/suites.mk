@@ -82,7 +82,7 @@ test-examples: wheel-dev ## test the examples that download no model
 	$(BIN)/$(PYTEST) $(PARALLEL) 2 examples $(MODEL_EXAMPLES:%=--ignore=%)
 
 test-models: $(MODELS)/.wheel-dev $(LLAMA)/.installed $(if $(FULL),target/phoenix-venv/.installed) ## test real models and PyTorch programs (installs 6 GB of packages and 1 GB of models)
-	PATH="$$PATH:$(CURDIR)/$(LLAMA)/bin" $(MODELS)/bin/$(PYTEST) $(PARALLEL) 2 $(MODEL_EXAMPLES) tests/ecosystem/pytorch
+	PATH="$$PATH:$(CURDIR)/$(LLAMA)/bin" $(MODELS)/bin/$(PYTEST) $(PARALLEL) 2 $(MODEL_EXAMPLES) tests/ecosystem/pytorch tests/ecosystem/onnx_files
 
 test-compat: wheel-dev $(REFERENCE)/.installed ## run the same services on MOSEC from PyPI and on this project, and compare
 	$(BIN)/$(PYTEST) tests/ecosystem/compat
