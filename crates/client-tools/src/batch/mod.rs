@@ -163,7 +163,7 @@ async fn begin(api: &Api, settings: &Settings, bar: &mut Bar) -> Result<Journal>
 }
 
 async fn fetch_schema(api: &Api, settings: &Settings, bar: &mut Bar) -> Result<Schema> {
-    let format = settings.from.or(Format::of_name(&settings.input));
+    let format = settings.input_format();
     let is_needed = settings.input.is_dir() || matches!(format, Some(Format::Csv | Format::Tsv));
     let mut retry = Retry::default();
     loop {

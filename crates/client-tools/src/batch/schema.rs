@@ -7,6 +7,10 @@ use serde_json::Value;
 
 /// Limits the work for a type that refers to itself.
 const MAX_ALTERNATIVES: usize = 1000;
+/// Takes the place of `string` for a type that accepts only some texts, such as `Literal["auto"]` or a date.
+pub(super) const LIMITED_STRING: &str = "limited string";
+/// Formats of strings that are not numbers, booleans or JSON.
+const LIMITED_FORMATS: [&str; 5] = ["date", "date-time", "time", "duration", "uuid"];
 
 /// The default describes a route without types.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -26,6 +30,9 @@ pub(super) struct Schema {
 pub(super) struct Field {
     /// The permitted types, with the names of JSON Schema. A field without a type has `string`.
     pub(super) types: BTreeSet<String>,
+    /// The texts that its literals and enums permit. Older journals lack them.
+    #[serde(default)]
+    pub(super) choices: BTreeSet<String>,
     pub(super) is_required: bool,
 }
 
@@ -50,6 +57,8 @@ impl Schema {
                 .all(|object| list(&object["required"]).iter().any(|it| it == name));
             for option in alternatives(document, property) {
                 field.types.extend(types_of(option).into_iter().map(String::from));
+                let texts = choices_of(option).filter_map(Value::as_str);
+                field.choices.extend(texts.map(String::from));
                 let is_file = option["format"] == "binary" || option["items"]["format"] == "binary";
                 let is_best = field.is_required || schema.upload.is_none();
                 if is_file && is_best && content.get("multipart/form-data").is_some() {
@@ -76,6 +85,7 @@ impl Schema {
             for (name, field) in &schema.fields {
                 let known = all.fields.entry(name.clone()).or_default();
                 known.types.extend(field.types.clone());
+                known.choices.extend(field.choices.clone());
             }
         }
         let default = chosen.map_or(all, |name| by_model.get(name).cloned().unwrap_or_default());
@@ -135,15 +145,25 @@ fn alternatives<'a>(document: &'a Value, schema: &'a Value) -> Vec<&'a Value> {
 fn types_of(schema: &Value) -> Vec<&str> {
     let mut types = Vec::from_iter(list(&schema["type"]).iter().filter_map(Value::as_str));
     if types.is_empty() {
-        let choices = list(&schema["enum"]).iter().chain(schema.get("const"));
-        types.extend(choices.map(|choice| match choice {
+        types.extend(choices_of(schema).map(|choice| match choice {
             Value::Null => "null",
             Value::Bool(_) => "boolean",
             Value::Number(_) => "number",
             _ => "string",
         }));
     }
+    let has_limited_format = LIMITED_FORMATS.iter().any(|format| schema["format"] == *format);
+    let is_limited = has_limited_format || choices_of(schema).next().is_some();
+    for kind in &mut types {
+        if is_limited && *kind == "string" {
+            *kind = LIMITED_STRING;
+        }
+    }
     if types.is_empty() { vec!["string"] } else { types }
+}
+
+fn choices_of(schema: &Value) -> impl Iterator<Item = &Value> {
+    list(&schema["enum"]).iter().chain(schema.get("const"))
 }
 
 fn list(value: &Value) -> &[Value] {

@@ -28,6 +28,12 @@ pub struct Settings {
     /// Line of a table that has the names of its columns, if the command cannot find it.
     #[arg(long, value_name = "LINE")]
     pub(super) header_line: Option<usize>,
+    /// Meaning of the quotes in a table, if the file does not show it.
+    #[arg(long, value_enum, value_name = "MEANING")]
+    pub(super) quotes: Option<Quotes>,
+    /// Decimal mark ("." or ",") of the tables that the command reads and writes, if the input does not show it.
+    #[arg(long, value_name = "MARK", value_parser = parse_decimal_mark)]
+    pub(super) decimal_mark: Option<char>,
     /// Field to send with each row or file. NAME=@ uploads each file in this field of a form.
     #[arg(short = 'F', long = "field", value_name = "NAME=VALUE", value_parser = parse_field)]
     pub(super) fields: Vec<(String, String)>,
@@ -37,6 +43,11 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Returns the format that a flag or the name of the input states.
+    pub(super) fn input_format(&self) -> Option<Format> {
+        self.from.or(Format::of_name(&self.input))
+    }
+
     pub(super) fn result_dir(&self) -> PathBuf {
         self.result_files
             .clone()
@@ -81,6 +92,14 @@ impl Format {
     }
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Quotes {
+    /// Quotes enclose cells, as spreadsheets write them.
+    Enclosing,
+    /// Quotes are part of the text, and each line is a row.
+    Literal,
+}
+
 pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut path = path.to_owned();
     path.as_mut_os_string().push(suffix);
@@ -90,6 +109,14 @@ pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 fn parse_encoding(name: &str) -> Result<&'static Encoding, &'static str> {
     Encoding::for_label_no_replacement(name.as_bytes())
         .ok_or("expected a name such as windows-1252, windows-1251, macintosh, shift_jis, gbk or euc-kr")
+}
+
+fn parse_decimal_mark(text: &str) -> Result<char, &'static str> {
+    match text {
+        "." => Ok('.'),
+        "," => Ok(','),
+        _ => Err(r#"expected "." or ",""#),
+    }
 }
 
 fn parse_field(text: &str) -> Result<(String, String), &'static str> {

@@ -226,6 +226,17 @@ def test_semicolons_mean_decimal_commas_unless_the_table_has_points(user: User, 
     assert (user.directory / "out.csv").read_text().endswith(f";{price};200;\n")
 
 
+def test_a_table_with_two_readings_gets_a_warning_and_a_flag_chooses(user: User) -> None:
+    user.write({"speech.tsv": 'text\n"a\nb"\n', "labels.tsv": "id\tlabels\n1\t2,14\n"})
+    assert "warning: quotes join lines 2 to 3" in user.batch("/untyped speech.tsv joined")
+    assert "warning" not in user.batch("/untyped speech.tsv apart --quotes literal")
+    assert [line["result"]["text"] for line in user.read("apart")] == ['"a', 'b"']
+    assert 'because of "2,14"' in user.batch("/untyped labels.tsv guessed.tsv")
+    user.write({"in.csv": "id;text\n1;a\n"})
+    assert "decimal" not in user.batch("/typed in.csv out.csv --decimal-mark .")
+    assert (user.directory / "out.csv").read_text().endswith(";1.5;200;\n")
+
+
 def test_each_row_gets_the_types_of_its_model(user: User) -> None:
     user.write({"ids.csv": "id\n007\n", "in.csv": "Model,id,text,price\norg/Counted,007,,\norg/Typed,007,a,2\n"})
     user.batch("/shared in.csv out")

@@ -53,7 +53,7 @@ impl<'a> Destination<'a> {
             Some("gz") => notes.push("warning: the results will not be compressed despite their name".into()),
             _ => {}
         }
-        let sheet = (format != Format::Jsonl).then(|| Sheet::new(source, format == Format::Tsv));
+        let sheet = (format != Format::Jsonl).then(|| Sheet::new(settings, source, format, notes));
         Self {
             settings,
             source,

@@ -7,6 +7,7 @@ use indexmap::{IndexMap, IndexSet};
 use mosec_files::json_lines::fields;
 use serde_json::value::RawValue;
 
+use crate::batch::settings::{Format, Settings};
 use crate::batch::source::{Item, Source};
 
 /// Results with more different fields, such as counts of words, stay JSON in one column.
@@ -30,17 +31,20 @@ pub(super) struct Sheet {
 
 impl Sheet {
     /// Follows the conventions of the input, which are those of the user's spreadsheet.
-    pub(super) fn new(source: &Source, has_tabs: bool) -> Self {
+    pub(super) fn new(settings: &Settings, source: &Source, format: Format, notes: &mut Vec<String>) -> Self {
         let separator = match source {
-            _ if has_tabs => b'\t',
+            _ if format == Format::Tsv => b'\t',
             Source::Table(table) if table.has_semicolons() => b';',
             _ => b',',
         };
-        // Only a table with semicolons can have an unknown mark.
-        let has_comma = matches!(source, Source::Table(table) if table.decimal_mark != Some('.'));
+        let mark = match (settings.decimal_mark, source) {
+            (Some(mark), _) => mark,
+            (None, Source::Table(table)) => table.decimal_mark_for_results(notes),
+            (None, _) => '.',
+        };
         Self {
             separator,
-            has_decimal_comma: has_comma,
+            has_decimal_comma: mark == ',',
             depth: MAX_DEPTH,
         }
     }

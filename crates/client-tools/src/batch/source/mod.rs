@@ -68,6 +68,10 @@ impl Source {
             settings.fields.is_empty() && settings.header_line.is_none(),
             "--field and --header-line do not apply to JSON lines: remove them, or {TABLE_ADVICE}"
         );
+        ensure!(
+            settings.quotes.is_none(),
+            "--quotes does not apply to JSON lines: remove it, or {TABLE_ADVICE}"
+        );
         let warning = start
             .first()
             .and_then(|first| suspect(&first.json, start.len() == 1, format.or(named)));
@@ -85,6 +89,10 @@ impl Source {
         ensure!(
             settings.from.is_none() && settings.encoding.is_none() && settings.header_line.is_none(),
             "each file of a directory is sent unchanged: remove --from, --encoding and --header-line"
+        );
+        ensure!(
+            settings.quotes.is_none(),
+            "each file of a directory is sent unchanged: remove --quotes"
         );
         Directory::open(settings, list, continues, notes).map(Self::Directory)
     }
@@ -136,6 +144,8 @@ fn suspect(first: &str, is_alone: bool, declared: Option<Format>) -> Option<&'st
         Some("each whole line is sent as a body: convert a file in OpenAI's format with `jq -c .body`")
     } else if !is_alone && declared.is_none() && first.starts_with('"') {
         Some("the first line is sent as a JSON string: if it is the header of a table, add --from csv")
+    } else if matches!(declared, Some(Format::Csv | Format::Tsv)) && !first.starts_with(['{', '[']) {
+        Some("the first line is sent as a JSON value: if it is the header of a table, add --from csv")
     } else {
         None
     }

@@ -4,11 +4,14 @@ use mosec_files::formats::is_json;
 use mosec_files::json_lines::on_one_line;
 use serde_json::Value;
 
-use crate::batch::schema::Field;
+use crate::batch::schema::{Field, LIMITED_STRING};
+
+const AMBIGUOUS: &str =
+    "remove the separator if it marks thousands. If it marks decimals, add a 0 or use --decimal-mark";
 
 /// Returns JSON, or `None` if the default of the field applies. An error is the remedy.
 ///
-/// `mark` is the decimal mark of the table, if it is known.
+/// `mark` is the decimal mark of the column, if it is known.
 pub(super) fn to_json(
     cell: &str,
     field: Option<&Field>,
@@ -17,12 +20,13 @@ pub(super) fn to_json(
     let takes = |kind: &str| field.map_or(kind == "string", |field| field.types.contains(kind));
     let text = cell.trim();
     let is_nested = (takes("array") && text.starts_with('[')) || (takes("object") && text.starts_with('{'));
+    let is_choice = field.is_some_and(|field| field.choices.contains(cell));
     Ok(Some(
         if text.is_empty() && field.is_some_and(|field| !field.is_required) {
             return Ok(None);
         } else if text.is_empty() && takes("null") {
             "null".into()
-        } else if takes("string") {
+        } else if takes("string") || is_choice {
             Value::from(cell).to_string()
         } else if is_nested && is_json(text) {
             on_one_line(text)
@@ -34,13 +38,16 @@ pub(super) fn to_json(
             && let Some(number) = decimal(text)
         {
             if may_be_thousands(text) && mark.is_none_or(|mark| !text.contains(mark)) {
-                return Err("remove the separator if it marks thousands, or add a 0 if it marks decimals");
+                return Err(AMBIGUOUS);
             }
             number
         } else if takes("boolean")
             && let Some(truth) = boolean(text)
         {
             truth.to_string()
+        } else if takes(LIMITED_STRING) && !(takes("integer") && ambiguous_mark(text).is_some()) {
+            // The worker decides whether it accepts the text.
+            Value::from(cell).to_string()
         } else {
             let remedies = [
                 (
@@ -71,6 +78,37 @@ pub(super) fn decimal_mark(cell: &str) -> Option<char> {
     text.chars().find(|letter| matches!(letter, '.' | ','))
 }
 
+/// Returns the mark of a number such as 1.234, in which it may separate decimals or thousands.
+pub(super) fn ambiguous_mark(cell: &str) -> Option<char> {
+    let text = cell.trim();
+    decimal(text).filter(|_| may_be_thousands(text))?;
+    text.chars().find(|letter| matches!(letter, '.' | ','))
+}
+
+pub(super) fn is_number(cell: &str) -> bool {
+    decimal(cell.trim()).is_some()
+}
+
+/// Returns the other kind of value that a cell may be, if its field accepts both this kind and any text.
+pub(super) fn other_reading(cell: &str, field: &Field) -> Option<&'static str> {
+    let takes = |kind: &str| field.types.contains(kind);
+    if field.types.len() == 1 || !takes("string") {
+        return None;
+    }
+    let text = cell.trim();
+    if takes("array") && text.starts_with('[') && is_json(text) {
+        Some("a list")
+    } else if takes("object") && text.starts_with('{') && is_json(text) {
+        Some("an object")
+    } else if (takes("integer") && integer(text).is_some()) || (takes("number") && is_number(text)) {
+        Some("a number")
+    } else if takes("boolean") && boolean(text).is_some() {
+        Some("a boolean")
+    } else {
+        None
+    }
+}
+
 fn integer(text: &str) -> Option<String> {
     let number = decimal(text).filter(|_| !may_be_thousands(text))?;
     let (whole, fraction) = number.split_once('.').unwrap_or((&number, ""));
@@ -80,6 +118,9 @@ fn integer(text: &str) -> Option<String> {
 
 fn decimal(text: &str) -> Option<String> {
     let (sign, digits) = split_sign(text);
+    if !digits.starts_with(|c| matches!(c, '0'..='9' | '.' | ',')) {
+        return None;
+    }
     let rest = digits.trim_start_matches('0').replace(',', ".");
     let zero = if rest.starts_with(|c: char| c.is_ascii_digit()) {
         ""
@@ -87,7 +128,7 @@ fn decimal(text: &str) -> Option<String> {
         "0"
     };
     let number = format!("{sign}{zero}{rest}");
-    (digits.starts_with(|c| matches!(c, '0'..='9' | '.' | ',')) && is_json(&number)).then_some(number)
+    is_json(&number).then_some(number)
 }
 
 fn may_be_thousands(text: &str) -> bool {

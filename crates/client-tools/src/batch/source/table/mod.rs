@@ -1,7 +1,13 @@
 //! Turns each row of CSV or TSV into an object with the names of the header.
+//!
+//! A table does not state its conventions, so `header`, `quotes` and `marks` infer them. If its cells contradict a
+//! reading, the table gets another one or an error. If they permit two, it gets the usual one and a warning.
 
 mod cells;
+mod doubts;
 mod header;
+mod marks;
+mod quotes;
 mod rows;
 #[cfg(test)]
 mod tests;
@@ -13,14 +19,13 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use mosec_files::json_lines::ReadError;
 use serde_json::Value;
 
+use self::doubts::Doubts;
+use self::marks::Marks;
 use self::rows::{Dialect, Row};
 use super::stream::Stream;
 use super::{Item, Items};
 use crate::batch::schema::{Field, Schema};
-use crate::batch::settings::Settings;
-
-/// The number of rows that are searched for a decimal mark.
-const MARK_ROWS: usize = 1000;
+use crate::batch::settings::{Format, Settings};
 
 pub(in crate::batch) struct Table {
     stream: Stream,
@@ -28,7 +33,7 @@ pub(in crate::batch) struct Table {
     header_line: usize,
     /// The names of all columns, as the header spells them.
     pub(in crate::batch) names: Vec<String>,
-    pub(in crate::batch) decimal_mark: Option<char>,
+    marks: Marks,
     layout: Layout,
     model_column: Option<usize>,
     /// An error matters only if a row names this model.
@@ -50,6 +55,12 @@ struct Column {
     field: Option<Field>,
 }
 
+impl Column {
+    fn takes_decimals(&self) -> bool {
+        self.field.as_ref().is_some_and(|it| it.types.contains("number"))
+    }
+}
+
 impl Table {
     pub(super) fn open(
         mut stream: Stream,
@@ -64,20 +75,21 @@ impl Table {
             "the route takes uploads, not rows: name the directory that has the files"
         );
         stream.detect_utf16()?;
-        let (mut dialect, header_line) = header::find(&stream, schema, settings.header_line)?;
-        // Spreadsheets quote the cells of TSV, but most other programs do not.
-        if dialect.separator == b'\t'
-            && rows::read(&stream, dialect)?.any(|row| row.map_or(true, |row| row.joins_tsv_rows()))
-        {
-            dialect.has_quotes = false;
-            notes.push("quotes are read as text, because some do not enclose a cell".into());
+        let (mut dialect, header_line) = header::find(&stream, schema, settings, notes)?;
+        // A single column has no separator that would show the format.
+        let is_tsv = match dialect.separator {
+            header::NO_SEPARATOR => settings.input_format() == Some(Format::Tsv),
+            separator => separator == b'\t',
+        };
+        if is_tsv && settings.quotes.is_none() {
+            dialect.has_quotes = quotes::enclose_cells_of_tsv(&stream, dialect, notes)?;
         }
         let mut table = Self {
             stream,
             dialect,
             header_line,
             names: Vec::new(),
-            decimal_mark: None,
+            marks: Marks::default(),
             layout: Layout::default(),
             model_column: None,
             by_model: BTreeMap::new(),
@@ -98,7 +110,7 @@ impl Table {
             let layout = table.assign_fields(settings, schema, &mut Vec::new());
             table.by_model.insert(name.clone(), layout);
         }
-        table.decimal_mark = table.find_decimal_mark()?;
+        table.marks = table.survey(settings, is_tsv, notes)?;
         Ok(table)
     }
 
@@ -137,6 +149,14 @@ impl Table {
 
     pub(in crate::batch) fn has_semicolons(&self) -> bool {
         self.dialect.separator == b';'
+    }
+
+    /// Returns the decimal mark that the user's spreadsheet seems to use. If that is uncertain, `notes` says so.
+    pub(in crate::batch) fn decimal_mark_for_results(&self, notes: &mut Vec<String>) -> char {
+        // Columns of text count only if the route takes no decimals.
+        let has_decimals = self.layout.sent.iter().any(Column::takes_decimals);
+        let texts = self.layout.sent.iter().filter(|_| !has_decimals);
+        self.marks.for_results(texts.map(|it| it.index), notes)
     }
 
     fn rows_from(&self, line: usize) -> io::Result<impl Iterator<Item = io::Result<Row>>> {
@@ -189,8 +209,12 @@ impl Table {
                 taken.insert(name),
                 "each row already has {name:?}: remove --field {name}={value}"
             );
-            let json = cells::to_json(value, schema.fields.get(name), Some('.'))
-                .map_err(|remedy| anyhow!("--field {name} is {value:?}: {remedy}"))?;
+            let json = cells::to_json(
+                value,
+                schema.fields.get(name),
+                settings.decimal_mark.or(Some('.')),
+            )
+            .map_err(|remedy| anyhow!("--field {name} is {value:?}: {remedy}"))?;
             layout
                 .constants
                 .extend(json.map(|json| format!("{}:{json}", Value::from(name.as_str()))));
@@ -205,32 +229,37 @@ impl Table {
         }
     }
 
-    /// Spreadsheets use semicolons in the languages in which 1.234 is more than a thousand.
-    fn find_decimal_mark(&self) -> Result<Option<char>> {
-        if self.dialect.separator == b',' {
-            return Ok(Some('.'));
+    /// Reads all rows to find their decimal marks, and warns of those that have another reading.
+    fn survey(&self, settings: &Settings, is_tsv: bool, notes: &mut Vec<String>) -> Result<Marks> {
+        // Errors appear later, when the rows are converted.
+        let mut rows = self.rows_from(self.header_line)?.map_while(Result::ok);
+        let header = rows.next().context("it has no header")?;
+        let mut marks = Marks::new(&self.names, self.dialect.separator, settings.decimal_mark);
+        let mut quotes = quotes::Evidence::new(&header, self.dialect.separator, is_tsv);
+        let mut doubts = Doubts::new(&header, self.stream.encoding);
+        for row in rows.filter(|row| row.cells.len() >= self.names.len()) {
+            quotes.add(&row);
+            doubts.add_row(&row);
+            let mut takes_decimals = vec![false; self.names.len()];
+            for column in self.layout_of(&row).into_iter().flat_map(|it| &it.sent) {
+                takes_decimals[column.index] = column.takes_decimals();
+                if let Some(field) = &column.field {
+                    doubts.add_cell(&row, column.index, &self.names[column.index], field);
+                }
+            }
+            marks.add(&row, &takes_decimals);
         }
-        let is_number = |column: &&Column| {
-            column
-                .field
-                .as_ref()
-                .is_some_and(|it| it.types.contains("number"))
-        };
-        let mut columns = Vec::from_iter(self.layout.sent.iter().filter(is_number));
-        if columns.is_empty() {
-            // The mark then matters only for the output.
-            columns.extend(&self.layout.sent);
-        }
-        let mut rows = self
-            .rows_from(self.header_line + 1)?
-            .take(MARK_ROWS)
-            .map_while(Result::ok);
-        let found = rows.find_map(|row| {
-            columns
-                .iter()
-                .find_map(|it| cells::decimal_mark(row.cells.get(it.index)?))
-        });
-        Ok(found.or((!self.has_semicolons()).then_some('.')))
+        notes.extend(quotes.warning().filter(|_| settings.quotes.is_none()));
+        notes.extend(doubts.warnings());
+        notes.extend(marks.decide());
+        Ok(marks)
+    }
+
+    fn layout_of(&self, row: &Row) -> Result<&Layout, &anyhow::Error> {
+        let own = self
+            .model_column
+            .and_then(|index| self.by_model.get(&row.cells[index]));
+        own.map_or(Ok(&self.layout), Result::as_ref)
     }
 
     /// An error continues a sentence about the line.
@@ -246,16 +275,14 @@ impl Table {
         } else if columns > 1 && row.cells[..columns] == self.names {
             return Err("repeats the header: remove it".into());
         }
-        let own = self
-            .model_column
-            .and_then(|index| self.by_model.get(&row.cells[index]));
-        let layout = own
-            .map_or(Ok(&self.layout), Result::as_ref)
+        let layout = self
+            .layout_of(row)
             .map_err(|error| format!("does not suit its model: {error}"))?;
         let mut members = layout.constants.clone();
         for Column { index, key, field } in &layout.sent {
             let cell = &row.cells[*index];
-            let json = cells::to_json(cell, field.as_ref(), self.decimal_mark).map_err(|remedy| {
+            let mark = self.marks.of_column(*index);
+            let json = cells::to_json(cell, field.as_ref(), mark).map_err(|remedy| {
                 let shown = format!("{cell:.60}");
                 let otherwise = if cells::to_json("", field.as_ref(), None).is_ok() {
                     "leave the cell empty"

@@ -25,6 +25,16 @@ pub(super) struct Row {
     /// The number that a spreadsheet shows, for which line breaks in cells do not count.
     pub(super) number: usize,
     pub(super) cells: Vec<String>,
+    pub(super) spelling: Spelling,
+}
+
+/// Facts about the text of a row that its cells do not show.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Spelling {
+    pub(super) has_quoted_cell: bool,
+    pub(super) has_doubled_quote: bool,
+    /// Whether the previous line ends with a carriage return alone.
+    pub(super) follows_lone_cr: bool,
 }
 
 impl Row {
@@ -36,13 +46,8 @@ impl Row {
         }
     }
 
-    /// Returns whether it has several lines, each with all the cells. Two stray quotes have then joined them.
-    pub(super) fn joins_tsv_rows(&self) -> bool {
-        let text = self.cells.join("\t");
-        text.contains('\n')
-            && text
-                .split('\n')
-                .all(|line| line.split('\t').count() == self.cells.len())
+    pub(super) fn last_line(&self) -> usize {
+        self.line + self.cells.concat().matches('\n').count()
     }
 
     /// Returns the number of cells up to the last one with a value.
@@ -75,6 +80,7 @@ pub(super) fn read(stream: &Stream, dialect: Dialect) -> io::Result<impl Iterato
             row_number: 0,
             line: 1,
             is_after_cr: false,
+            spelling: Spelling::default(),
         });
     let mut record = csv::StringRecord::new();
     let rows = std::iter::from_fn(move || match reader.read_record(&mut record) {
@@ -83,6 +89,7 @@ pub(super) fn read(stream: &Stream, dialect: Dialect) -> io::Result<impl Iterato
             line: reader.get_ref().row_line,
             number: reader.get_ref().row_number,
             cells: record.iter().map(String::from).collect(),
+            spelling: reader.get_ref().spelling,
         })),
         Err(error) => Some(Err(io::Error::other(error.to_string()))),
     });
@@ -100,6 +107,7 @@ struct Checked {
     /// The line of the next byte.
     line: usize,
     is_after_cr: bool,
+    spelling: Spelling,
 }
 
 /// A position in a cell.
@@ -115,11 +123,17 @@ impl Checked {
     /// Returns no bytes at the end of the file.
     fn next_row(&mut self) -> io::Result<Vec<u8>> {
         const QUOTE: &str = "has a cell that starts with a quote, but does not end with one: \
-            enclose the cell in quotes, and write each quote inside it twice";
+            enclose the cell in quotes, and write each quote inside it twice. \
+            If all quotes of the file are part of the text, add --quotes literal";
         let (mut row, mut place) = (Vec::new(), Place::Start);
         self.row_line = self.line;
+        self.spelling = Spelling {
+            follows_lone_cr: self.is_after_cr,
+            ..Spelling::default()
+        };
         while let Some(byte) = self.bytes.next().transpose()? {
             if std::mem::replace(&mut self.is_after_cr, byte == b'\r') && byte == b'\n' {
+                self.spelling.follows_lone_cr &= !row.is_empty();
                 continue;
             }
             let byte = if byte == b'\r' { b'\n' } else { byte };
@@ -127,7 +141,14 @@ impl Checked {
             place = match (place, byte) {
                 (Place::InQuotes, b'"') => Place::AfterQuote,
                 (Place::InQuotes, _) => Place::InQuotes,
-                (Place::Start | Place::AfterQuote, b'"') if self.dialect.has_quotes => Place::InQuotes,
+                (Place::Start, b'"') if self.dialect.has_quotes => {
+                    self.spelling.has_quoted_cell = true;
+                    Place::InQuotes
+                }
+                (Place::AfterQuote, b'"') => {
+                    self.spelling.has_doubled_quote = true;
+                    Place::InQuotes
+                }
                 (Place::Start, b' ') if self.dialect.is_spaced => continue,
                 (_, b'\n') => break,
                 _ if byte == self.dialect.separator => Place::Start,

@@ -1,19 +1,27 @@
+mod conventions;
+mod guesses;
+
 use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::RngSeed;
 use serde_json::json;
 
 use super::*;
+use crate::batch::settings::Quotes;
 
-fn read(bytes: &[u8], settings: &Settings, schema: &Schema) -> Result<Vec<Item>> {
+fn open(bytes: &[u8], settings: &Settings, schema: &Schema, notes: &mut Vec<String>) -> Result<Table> {
     let file = tempfile::NamedTempFile::new()?;
     std::fs::write(&file, bytes)?;
-    let table = Table::open(
+    Table::open(
         Stream::open(file.path(), settings.encoding)?,
         settings,
         schema,
-        &mut Vec::new(),
-    )?;
+        notes,
+    )
+}
+
+fn read(bytes: &[u8], settings: &Settings, schema: &Schema) -> Result<Vec<Item>> {
+    let table = open(bytes, settings, schema, &mut Vec::new())?;
     Ok(table.items()?.collect::<Result<_, _>>()?)
 }
 
@@ -27,7 +35,10 @@ fn convert(text: &str, schema: &Schema) -> String {
 
 /// Returns a schema that requires the field `v`, and rejects others.
 fn typed(field: Value) -> Schema {
-    let schema = json!({"properties": {"v": field}, "required": ["v"], "additionalProperties": false});
+    route(json!({"properties": {"v": field}, "required": ["v"], "additionalProperties": false}))
+}
+
+fn route(schema: Value) -> Schema {
     let body = json!({"content": {"application/json": {"schema": {"$ref": "#/In"}}}});
     Schema::of_route(
         &json!({"paths": {"/": {"post": {"requestBody": body}}}, "In": schema}),
@@ -165,14 +176,14 @@ proptest! {
         line_end in select(&["\n", "\r\n", "\r"][..]),
         is_utf16 in any::<bool>(),
     ) {
-        // Such a file is also valid TSV without quotes.
-        prop_assume!(separator != b'\t' || !rows.iter().any(|row| Row { line: 0, number: 0, cells: row.to_vec() }.joins_tsv_rows()));
+        // TSV with line breaks may also be valid without quotes.
+        let settings = Settings { quotes: (separator == b'\t').then_some(Quotes::Enclosing), ..Settings::default() };
         let mut writer = csv::WriterBuilder::new().delimiter(separator).from_writer(Vec::new());
         writer.write_record(["a", "b"])?;
         rows.iter().try_for_each(|row| writer.write_record(row))?;
         let text = String::from_utf8(writer.into_inner()?)?.replace('\n', line_end);
         let bytes = if is_utf16 { text.encode_utf16().flat_map(u16::to_le_bytes).collect() } else { text.into_bytes() };
-        let (items, mut line) = (read(&bytes, &Settings::default(), &Schema::default()).unwrap(), 2);
+        let (items, mut line) = (read(&bytes, &settings, &Schema::default()).unwrap(), 2);
         prop_assert_eq!(items.len(), rows.len());
         for (item, row) in items.iter().zip(&rows) {
             prop_assert_eq!((item.line, &item.cells[..]), (line, &row[..]));
