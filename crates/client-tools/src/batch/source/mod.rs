@@ -40,7 +40,7 @@ pub(super) type Items<'a> = Box<dyn Iterator<Item = Result<Item, ReadError>> + '
 
 pub(super) enum Source {
     Lines(Stream),
-    Table(Table),
+    Table(Box<Table>),
     Directory(Directory),
 }
 
@@ -62,7 +62,8 @@ impl Source {
             first.json.starts_with(['{', '[']) || (read.is_ok() && !first.json.starts_with('"'))
         });
         if let Some(Format::Csv | Format::Tsv) = format.or(named.filter(|_| !is_json)) {
-            return Ok(Self::Table(Table::open(stream, settings, schema, notes)?));
+            let table = Table::open(stream, settings, schema, notes)?;
+            return Ok(Self::Table(Box::new(table)));
         }
         ensure!(
             settings.fields.is_empty() && settings.header_line.is_none(),
