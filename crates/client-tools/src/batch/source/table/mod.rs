@@ -232,13 +232,19 @@ impl Table {
     /// Reads all rows to find their decimal marks, and warns of those that have another reading.
     fn survey(&self, settings: &Settings, is_tsv: bool, notes: &mut Vec<String>) -> Result<Marks> {
         // Errors appear later, when the rows are converted.
-        let mut rows = self.rows_from(self.header_line)?.map_while(Result::ok);
-        let header = rows.next().context("it has no header")?;
+        let mut rows = rows::read_all(&self.stream, self.dialect)?.map_while(Result::ok);
+        let header = rows
+            .find(|row| row.line == self.header_line)
+            .context("it has no header")?;
         let mut marks = Marks::new(&self.names, self.dialect.separator, settings.decimal_mark);
         let mut quotes = quotes::Evidence::new(&header, self.dialect.separator, is_tsv);
         let mut doubts = Doubts::new(&header, self.stream.encoding);
         for row in rows.filter(|row| row.cells.len() >= self.names.len()) {
+            // A row may be blank only because its quotes are removed.
             quotes.add(&row);
+            if row.width() == 0 {
+                continue;
+            }
             doubts.add_row(&row);
             let mut takes_decimals = vec![false; self.names.len()];
             for column in self.layout_of(&row).into_iter().flat_map(|it| &it.sent) {

@@ -66,6 +66,14 @@ pub(super) fn is_blank(cell: &str) -> bool {
 
 /// Returns the rows that have a value. Must not be used after an error.
 pub(super) fn read(stream: &Stream, dialect: Dialect) -> io::Result<impl Iterator<Item = io::Result<Row>>> {
+    Ok(read_all(stream, dialect)?.filter(|row| !matches!(row, Ok(row) if row.width() == 0)))
+}
+
+/// Like [`read`], but also returns the rows whose cells are all blank.
+pub(super) fn read_all(
+    stream: &Stream,
+    dialect: Dialect,
+) -> io::Result<impl Iterator<Item = io::Result<Row>>> {
     let mut reader = csv::ReaderBuilder::new()
         .has_headers(false)
         .flexible(true)
@@ -93,7 +101,7 @@ pub(super) fn read(stream: &Stream, dialect: Dialect) -> io::Result<impl Iterato
         })),
         Err(error) => Some(Err(io::Error::other(error.to_string()))),
     });
-    Ok(rows.filter(|row| !matches!(row, Ok(row) if row.width() == 0)))
+    Ok(rows)
 }
 
 /// Checks the quotes and the encoding of each row, and converts its line ends to `\n`.

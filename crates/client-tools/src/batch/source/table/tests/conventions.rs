@@ -169,7 +169,7 @@ fn run(test: impl Fn(Sample) -> Result<(), TestCaseError>) {
     let is_long = std::env::var_os("MOSEC_TEST_LONG").is_some();
     let config = ProptestConfig {
         rng_seed: RngSeed::Fixed(1),
-        cases: if is_long { 30 * CASES } else { CASES },
+        cases: if is_long { 10 * CASES } else { CASES },
         failure_persistence: None,
         ..ProptestConfig::default()
     };

@@ -67,6 +67,12 @@ fn quotes_that_may_be_text_are_named_or_chosen() {
             ("in.tsv", speech, joined, "warning: quotes join lines 2 to 4"),
             ("in.csv", speech, joined, "warning: quotes join lines 2 to 4"),
             ("in.tsv --quotes enclosing", speech, joined, ""),
+            (
+                "in.tsv",
+                "text\na\n\" \"",
+                "{'text':'a'}",
+                "removed, first on line 3",
+            ),
             ("in.tsv --quotes literal", speech, apart, ""),
             (
                 "in --from tsv",
