@@ -38,7 +38,7 @@ def describe(ctx):
 
 
 class Listing:
-    request_headers = ("X-Listed", "x-absent")
+    request_headers = ("X-Listed", "x-absent", "x-request-id", "content-length")
 
 
 class Plain(Listing, Worker):

@@ -23,6 +23,7 @@ KEY = "the-key-of-ann-for-tests"
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 QUERY = "?a=1&b=%C3%A9+x&a=2&empty="
 HEADERS = {"X-Listed": "caf\xe9, b", "x-unlisted": "c", "traceparent": f"00-{TRACE}-00f067aa0ba902b7-01"}
+HEADERS |= {"x-request-id": "order-17", "mosec-client-x-request-id": "not for workers"}
 BODY = json.dumps({"inputs": [{"name": "x", "datatype": "FP32", "shape": [1], "data": [1]}], "parameters": {"p": 1}})
 
 # The kinds of worker, by their routes.
@@ -118,10 +119,11 @@ def client(request, tmp_path_factory):
 
 @pytest.mark.parametrize("method", ["GET", "POST", "PUT"])
 def test_a_plain_worker_sees_the_request(client, method):
+    length = {} if method == "GET" else {"content-length": str(len(BODY))}
     expected = {
         "method": method,
         "query": [["a", "1"], ["b", "é x"], ["a", "2"], ["empty", ""]],
-        "headers": {"x-listed": "café, b"},
+        "headers": {"x-listed": "café, b", "x-request-id": "order-17"} | length,
         "key_name": "ann",
         "batch_key": None,
         "parameters": {},
@@ -137,6 +139,15 @@ def test_a_plain_worker_sees_the_request(client, method):
 @pytest.mark.parametrize("route", [*WITH_BATCHES, *WITH_CONNECTIONS, *CALLEES, EVENTS])
 def test_each_kind_sees_the_same_as_a_plain_worker(client, route, method):
     assert client.ask(route, method) == client.ask("/plain", method) | differences(route)
+
+
+@pytest.mark.parametrize("route", ["/plain", *WITH_CONNECTIONS])
+def test_the_id_of_the_gateway_is_no_header_of_the_client(client, route):
+    headers = client.headers()
+    del headers["x-request-id"]
+    response = fetch(client.url + route, BODY.encode(), headers)
+    context = read_context(response.body.decode(), time.monotonic(), route, response.headers["x-request-id"])
+    assert "x-request-id" not in context["headers"]
 
 
 @pytest.mark.parametrize("route", TENSORS)

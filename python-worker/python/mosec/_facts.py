@@ -41,6 +41,9 @@ EXCEPTION = Fact("@exception")
 # These HTTP headers replace two facts in a tunnel.
 _JOB_HEADER = b"mosec-job-id"
 _KEY_NAME_HEADER = b"mosec-key-name"
+# The client's names of the headers that gateway/src/request/tunnel/worker/mod.rs moves.
+_MOVED_HEADERS = {b"mosec-client-x-request-id": b"x-request-id", b"mosec-client-content-length": b"content-length"}
+_REPLACED_HEADERS = frozenset(_MOVED_HEADERS.values())
 
 
 def from_http(
@@ -58,3 +61,8 @@ def from_http(
     if is_key_name_trusted and _KEY_NAME_HEADER in headers:
         facts.append((KEY_NAME.encoded_name, headers[_KEY_NAME_HEADER]))
     return facts
+
+
+def client_headers(fields: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+    """Returns the headers of a request in a tunnel, with the client's values for those that the gateway replaces."""
+    return [(_MOVED_HEADERS.get(name, name), value) for name, value in fields if name not in _REPLACED_HEADERS]

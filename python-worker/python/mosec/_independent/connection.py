@@ -290,6 +290,7 @@ async def _read_request(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
     body.wants_progress = PROGRESS_HEADER in headers
     writer.transport.set_write_buffer_limits(high=MAX_UNREAD_BYTES)
     method, target, _ = head.split(b" ", 2)
+    fields = _facts.client_headers(fields)
     fields += _facts.from_http(method, target, headers, bool(flags & _TRUSTED_KEY_NAME))
     header_lines = b"".join(b"%b:%b\n" % field for field in fields)
     state = RequestState(int(headers.get(b"x-request-id", b"0"), 16), header_lines, flags)

@@ -7,7 +7,7 @@ mod frames;
 pub(super) mod websocket;
 
 use hyper::HeaderMap;
-use hyper::header::{CONTENT_LENGTH, HeaderValue};
+use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
 use mosec_types::{ErrorCode, RequestId};
 use tokio::time::Instant;
 
@@ -20,6 +20,18 @@ use crate::request::inbound::Inbound;
 use crate::request::receive::receive_body;
 use crate::routing::route::Route;
 use crate::shared::Shared;
+
+/// Headers that have another meaning in a tunnel, and the names under which a worker gets the client's values.
+/// `mosec/_facts.py` has the same list.
+const MOVED_HEADERS: [(HeaderName, HeaderName); 2] = [
+    // The worker takes the ID of the request from this header.
+    (X_REQUEST_ID, HeaderName::from_static("mosec-client-x-request-id")),
+    // No body follows the head.
+    (
+        CONTENT_LENGTH,
+        HeaderName::from_static("mosec-client-content-length"),
+    ),
+];
 
 /// Checks a request, receives its body and prepares it.
 pub(super) async fn prepare(
@@ -51,8 +63,14 @@ pub(super) async fn prepare(
 
 /// Completes the result of [`head::for_replica`].
 pub(super) fn complete_headers(headers: &mut HeaderMap, id: RequestId) {
-    headers.remove(CONTENT_LENGTH);
-    // The worker takes the ID of the request from this header, so that of a client must not stay.
+    for (name, new_name) in MOVED_HEADERS {
+        let values: Vec<_> = headers.get_all(&name).iter().cloned().collect();
+        headers.remove(name);
+        headers.remove(&new_name);
+        for value in values {
+            headers.append(&new_name, value);
+        }
+    }
     if let Ok(id) = HeaderValue::try_from(id.to_hex()) {
         headers.insert(X_REQUEST_ID, id);
     }
