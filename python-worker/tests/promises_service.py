@@ -5,7 +5,7 @@ import os
 import signal
 from pathlib import Path
 
-from mosec import HTTPError, Runtime, Server, ValidationError, Worker
+from mosec import HTTPError, Runtime, Server, ValidationError, Worker, keep_task
 from mosec.mixin import OpenAIChatMixin
 
 #: The timeout of the stages of `/short`, in seconds.
@@ -96,6 +96,10 @@ class Share(Worker):
         task = task_of(directory, self.several_calls)
         if "kept" in way:
             self.tasks[directory] = task
+        if "among many" in way:
+            self.tasks |= {(directory, number): None for number in range(5000)}
+        if "explicit" in way:
+            keep_task(task)
         Path(directory, f"{name}-waits").touch()
         task_of((directory, name), lambda _: report_end(ctx, Path(directory, f"{name}-left")))
         return await (asyncio.shield(task) if "shielded" in way else task)

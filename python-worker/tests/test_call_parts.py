@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import json
 import pickle
+from collections import deque
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,8 +14,9 @@ from configured_service import Events
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mosec import CallError, Runtime, Server
-from mosec._calls import formats, waiters
+from mosec import CallError, Runtime, Server, keep_task
+from mosec._calls import formats, kept, waiters
+from mosec._calls.scope import Scopes
 from mosec._calls.slots import Slots
 from mosec._process.gpu_errors import find_fatal
 from mosec._responses.call_encoder import KIND, PARTS, CallEncoder
@@ -171,3 +173,45 @@ def test_tasks_of_a_worker_are_found_in_its_collections_and_helpers() -> None:
         assert waiters.kept_by(worker) == set(tasks)
 
     asyncio.run(main())
+
+
+COLLECTIONS = {
+    "values": lambda items: dict(enumerate(items)),
+    "keys": dict.fromkeys,
+    "pairs": lambda items: {index: (0.5, item) for index, item in enumerate(items)},
+    "helper": lambda items: SimpleNamespace(cache=list(items)),
+    "list": list,
+    "tuple": tuple,
+    "deque": deque,
+    "set": set,
+    "frozenset": frozenset,
+}
+
+
+@pytest.mark.parametrize("kind", COLLECTIONS)
+@pytest.mark.parametrize("position", [0, 5000, 10_000])
+def test_a_task_is_needed_at_any_position_of_a_large_collection(kind: str, position: int) -> None:
+    async def main() -> None:
+        task, forgotten = (asyncio.create_task(asyncio.sleep(0)) for _ in range(2))
+        worker = Parts()
+        worker.cache = COLLECTIONS[kind]([*range(position), task, *range(position, 10_000)])
+        scopes = Scopes(worker, 1)
+        assert scopes.is_needed(task)
+        assert not scopes.is_needed(forgotten)
+
+    asyncio.run(main())
+
+
+def test_keep_task_applies_to_inner_tasks_and_ends_with_its_task() -> None:
+    async def main() -> None:
+        scopes = Scopes(Parts(), 1)
+        inner = asyncio.create_task(asyncio.sleep(0))
+        assert not scopes.is_needed(inner)
+        outer = keep_task(asyncio.gather(inner))
+        assert scopes.is_needed(inner)
+        await outer
+        assert not kept.tasks
+
+    asyncio.run(main())
+    with pytest.raises(TypeError, match="found 1: pass the result of `asyncio.create_task`"):
+        keep_task(1)

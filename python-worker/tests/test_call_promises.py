@@ -132,7 +132,7 @@ def test_shared_call_ends_with_its_last_client(service: Service, way: str, tmp_p
     wait_until((tmp_path / "cancelled").exists, "the cancellation")
 
 
-@pytest.mark.parametrize("way", ["kept and shielded", "kept"])
+@pytest.mark.parametrize("way", ["kept and shielded", "kept", "kept among many", "explicit", "explicit and shielded"])
 def test_task_that_the_worker_keeps_serves_later_requests(service: Service, way: str, tmp_path: Path) -> None:
     Client(service, tmp_path, "a", way).leave()
     assert Client(service, tmp_path, "b", way).finish() == b"3"

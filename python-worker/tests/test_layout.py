@@ -24,7 +24,7 @@ def test_only_these_modules_and_names_are_public() -> None:
     assert " ".join(mosec.__all__) == (
         "CallError ClientError Context DecodingError Done EncodingError FileResponse HTTPError Handle Response "
         "Runtime SSEWorker Secret Server ServerError StepWorker Upload ValidationError WebSocketWorker Worker "
-        "batch_key get_logger"
+        "batch_key get_logger keep_task"
     )
 
 

@@ -22,6 +22,7 @@ if sys.version_info < (3, 11):  # the stable ABI supports the buffer protocol si
 from mosec import _old_names
 from mosec._batching.keys import batch_key
 from mosec._calls.handle import Handle
+from mosec._calls.kept import keep_task
 from mosec._hints.exceptions import explain_exit as _explain_exit
 from mosec._options.secret import Secret
 from mosec.context import Context
@@ -56,6 +57,7 @@ __all__ = [
     "Worker",
     "batch_key",
     "get_logger",
+    "keep_task",
 ]
 
 _atexit.register(_explain_exit)

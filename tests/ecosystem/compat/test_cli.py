@@ -56,6 +56,7 @@ KEYWORD_PARAMETERS += ["delivery=None", "max_wait=None", "preload=None", "affini
                 "Upload",
                 "WebSocketWorker",
                 "batch_key",
+                "keep_task",
             )
         ),
         *(

@@ -135,8 +135,8 @@ class Callee:
             )
         if not scope.may_call():
             raise RuntimeError(
-                f"cannot call the stage {self.stage!r} after `forward` has ended: await the call before, or keep its "
-                "task in an attribute of the worker"
+                f"cannot call the stage {self.stage!r} after `forward` has ended: await the call before, or pass its "
+                "task to `mosec.keep_task`"
             )
 
     def _open(self, scope: Scope, item: Any, path: str | None, headers: Mapping[str, str] | None) -> Call:

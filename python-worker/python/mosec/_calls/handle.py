@@ -11,7 +11,7 @@ class Handle:
     """Calls another stage of the pipeline. `__init__` of a worker gets one for each entry in `calls` of its stage.
 
     A call belongs to the request whose `forward` makes it, and is cancelled when that `forward` ends. It continues
-    if another request waits for its task, or if the worker keeps that task.
+    if another request waits for its task, or if the worker has passed that task to `keep_task`.
     """
 
     def __init__(self, callee: "Callee", /) -> None:

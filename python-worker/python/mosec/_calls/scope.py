@@ -4,11 +4,12 @@ import asyncio
 import contextvars
 import re
 import time
+import weakref
 from typing import Any, Protocol
 from urllib.parse import quote
 
 from mosec import _facts
-from mosec._calls import waiters
+from mosec._calls import kept, waiters
 from mosec._calls.link import Call
 from mosec._calls.slots import Slots
 from mosec._calls.timing import Timing
@@ -43,7 +44,10 @@ class Scopes:
         #: Scopes whose request has ended, but which may have open calls.
         self.ended: set[Scope] = set()
         self._worker = worker
-        self._kept: set[asyncio.Future[Any]] | None = None
+        # The results of `waiters.kept_by` in this turn of the event loop, by its limit.
+        self._searches: dict[int | None, set[asyncio.Future[Any]]] = {}
+        # Futures that only a search without a limit has found. They count as kept until they end.
+        self._found_late: weakref.WeakSet[asyncio.Future[Any]] = weakref.WeakSet()
 
     def waiting_for(self, task: Any) -> list["Scope"]:
         """Returns the requests that wait for a task."""
@@ -54,13 +58,28 @@ class Scopes:
         """Returns whether a request waits for a task, or the worker keeps it for later ones."""
         if not (futures := waiters.with_waiters(task)):
             return False
-        if self._kept is None:  # one search serves all calls of a fan-out
-            self._kept = waiters.kept_by(self._worker)
-            asyncio.get_running_loop().call_soon(setattr, self, "_kept", None)
-        return bool((futures & self._kept).difference(self.running) or self.waiting_for(task))
+        if self.waiting_for(task):
+            return True
+        futures = futures.difference(self.running)
+        if any(future in kept.tasks or future in self._found_late for future in futures):
+            return True
+        if futures & self._search(waiters.NEWEST_ITEMS):
+            return True
+        if task.cancelling():  # the usual case after a disconnect, which must not cost a long search
+            return False
+        found = futures & self._search(None)
+        self._found_late.update(found)
+        return bool(found)
+
+    def _search(self, max_items: int | None) -> set[asyncio.Future[Any]]:
+        """Returns the futures that the worker keeps. One search serves all calls of a fan-out."""
+        if max_items not in self._searches:
+            self._searches[max_items] = waiters.kept_by(self._worker, max_items)
+            asyncio.get_running_loop().call_soon(self._searches.clear)
+        return self._searches[max_items]
 
     def cancel_unneeded_calls(self) -> None:
-        self._kept = None
+        self._searches.clear()
         self.ended = {scope for scope in self.ended if scope.calls}
         for scope in self.ended:
             for call, task in list(scope.calls.items()):

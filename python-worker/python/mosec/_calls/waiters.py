@@ -7,6 +7,7 @@ futures. If it misses a waiter, the task's call ends with the request that has s
 import asyncio
 import contextlib
 import functools
+import gc
 import itertools
 import sys
 from collections import deque
@@ -14,8 +15,8 @@ from collections.abc import Iterable, Iterator
 from types import ModuleType
 from typing import Any
 
-# Only the newest items of a collection are searched, because a worker may keep millions, such as a vocabulary.
-_MAX_ITEMS = 1024
+#: Items of a collection that a quick search reads. A worker may keep millions, such as a vocabulary.
+NEWEST_ITEMS = 1024
 
 
 def with_waiters(task: asyncio.Future[Any]) -> set[asyncio.Future[Any]]:
@@ -41,12 +42,15 @@ def awaited_by(task: asyncio.Task[Any]) -> asyncio.Future[Any] | None:
     return getattr(task, "_fut_waiter", None)
 
 
-def kept_by(worker: object) -> set[asyncio.Future[Any]]:
-    """Returns the futures in the variables of a worker, its class and its module, and in their attributes and items."""
+def kept_by(worker: object, max_items: int | None = None) -> set[asyncio.Future[Any]]:
+    """Returns the futures in the variables of a worker, its class and its module, and in their attributes and items.
+
+    `max_items`: limits the search to the newest items of each collection.
+    """
     owners = (worker, type(worker), sys.modules.get(type(worker).__module__))
     values = [value for owner in owners for value in _attributes(owner)]
     values += [inner for value in values if type(value) is not ModuleType for inner in _attributes(value)]
-    items = [item for value in values for item in _items(value)]
+    items = [item for value in values for item in _items(value, max_items)]
     items += [field for item in items if type(item) is tuple for field in item[:4]]  # such as a time and a task
     return set(filter(_is_future, values + items))
 
@@ -75,11 +79,18 @@ def _attributes(owner: object) -> Iterable[Any]:
         return ()
 
 
-def _items(value: Any) -> Iterable[Any]:
+def _items(value: Any, max_items: int | None) -> Iterable[Any]:
+    """Omits texts, numbers and other items that the garbage collector does not track, without a loop in Python."""
     kind = type(value)
+    if not issubclass(kind, (dict, list, tuple, deque, set, frozenset)) or not gc.is_tracked(value):
+        return ()
     with contextlib.suppress(Exception):  # another thread changes it, or a subclass cannot be reversed
-        if issubclass(kind, (dict, list, tuple, deque)):
-            return list(itertools.islice(reversed(dict.values(value) if issubclass(kind, dict) else value), _MAX_ITEMS))
-        if issubclass(kind, set):
-            return list(itertools.islice(value, _MAX_ITEMS))
+        parts: list[Iterator[Any]]
+        if issubclass(kind, dict):
+            parts = [reversed(dict.keys(value)), reversed(dict.values(value))]
+        elif issubclass(kind, (set, frozenset)):
+            parts = [iter(value)]
+        else:
+            parts = [reversed(value)]
+        return [item for part in parts for item in filter(gc.is_tracked, itertools.islice(part, max_items))]
     return ()
