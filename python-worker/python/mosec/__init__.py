@@ -9,6 +9,7 @@ fixed names, because MOSEC has them, programs start them or pickles refer to the
 - Its options: `args`, `env`, `_options`.
 - A worker process starts in `runner`, with `_process` and `_user_code`. It then runs `_batching` or `_independent`.
 - The data of a request: `_facts`, `_requests`, `_results`, `_responses`. Its calls to other stages: `_calls`.
+- Tests of services: `testing`, `_batch_check`.
 - Messages: `log`, `_streams`, and `_hints` for common mistakes.
 - Commands start in the package `_mosec_commands`, and `mosectl deploy` reads code with `inspect`.
 """

@@ -17,13 +17,15 @@ import socket
 import tempfile
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from http.client import HTTPConnection, HTTPResponse
 from typing import Any, Self
 from urllib.parse import urlencode
 
 from mosec import _native, args, log
 from mosec import server as server_module
+from mosec._batch_check.check import check
+from mosec._batch_check.send import Sample, Sender
 from mosec._hints.arguments import explain_wrong_arguments
 from mosec._options import job_flags
 from mosec._options.keys import parse_key_options
@@ -234,6 +236,35 @@ class TestClient:
                 raise TimeoutError(f"the job is still {job['status']} after {self._timeout:g}s: raise `timeout`")
         return self.get(f"{location}/result", headers=headers)
 
+    def check_batches(
+        self,
+        path: str,
+        *,
+        json: Sequence[Any] | None = None,
+        content: Sequence[bytes | str] | None = None,
+        data: Sequence[Mapping[str, Any]] | None = None,
+        files: Sequence[Mapping[str, Any]] | None = None,
+        headers: Mapping[str, str] | None = None,
+        concurrency: int = 16,
+        tolerance: float = 0.05,
+        ignore: Collection[str] = (),
+        decode: Callable[[bytes], Any] | None = None,
+    ) -> str:
+        """Checks that batches do not change answers. Posts samples alone, and then together in several orders.
+
+        `json`, `content`, `data` and `files` are lists with one body for each sample, in the forms of `stream`.
+        `concurrency`: requests that are sent at once. `tolerance`: the share by which rounding may change a number.
+        `ignore`: names of fields that may differ. `decode`: turns a binary body, such as an image, into an array.
+
+        Returns a report. Raises it as an `AssertionError` if answers differ, vary even alone, or were not batched.
+        """
+        samples = []
+        for body, content_type in _encode_samples(json=json, content=content, data=data, files=files):
+            samples.append(Sample(body or b"", _merge_headers(content_type, headers)))
+        port = self._port()
+        sender = Sender(lambda: HTTPConnection(_ADDRESS, port, timeout=self._timeout), path, samples, decode)
+        return check(sender, concurrency, tolerance, ignore)
+
     def request(self, method: str, path: str, **options: Any) -> TestResponse:
         """Sends a request and reads the whole response. `options`: the same as for `stream`."""
         with self.stream(method, path, **options) as response:
@@ -259,8 +290,7 @@ class TestClient:
         open file, `(name, bytes or file)` or `(name, bytes or file, content type)`.
         """
         body, content_type = _encode_body(json, content, data, files)
-        all_headers = {"content-type": content_type} if content_type else {}
-        all_headers |= {name.lower(): value for name, value in (headers or {}).items()}
+        all_headers = _merge_headers(content_type, headers)
         if params:
             path += ("&" if "?" in path else "?") + urlencode(params, doseq=True)
         with contextlib.closing(HTTPConnection(_ADDRESS, self._port(), timeout=self._timeout)) as connection:
@@ -311,6 +341,25 @@ def _serve(server: Server, spec: dict[str, Any], stop_handle: _native.StopHandle
             flags = {"job-store": [os.path.join(directory, "jobs.db")], "job-drain": ["0s"]} | flags
         process = {"ignore_signals": True, "text_logs": True, "ends_streams": True}
         server._serve(spec, stop_handle, process | {"job_flags": job_flags.to_arguments(flags)})
+
+
+def _merge_headers(content_type: str | None, headers: Mapping[str, str] | None) -> dict[str, str]:
+    all_headers = {"content-type": content_type} if content_type else {}
+    return all_headers | {name.lower(): value for name, value in (headers or {}).items()}
+
+
+def _encode_samples(**options: Sequence[Any] | None) -> Iterator[tuple[bytes | None, str | None]]:
+    """Yields the result of `_encode_body` for each position of these lists."""
+    lists = {name: values for name, values in options.items() if values is not None}
+    for name, values in lists.items():
+        if isinstance(values, str | bytes | Mapping) or not isinstance(values, Collection):
+            raise TypeError(f"expected a list with one body for each sample as `{name}`, found {type(values).__name__}")
+    lengths = {name: len(values) for name, values in lists.items()}
+    if len(set(lengths.values())) > 1:
+        raise ValueError(f"expected lists of the same length, found {lengths}")
+    for values in zip(*lists.values(), strict=True):
+        body = dict(zip(lists, values, strict=True))
+        yield _encode_body(body.get("json", _NO_JSON), body.get("content"), body.get("data"), body.get("files"))
 
 
 def _encode_body(
