@@ -3,7 +3,7 @@
 //! | Module | Job |
 //! |---|---|
 //! | [`batch`] | Runs a file or directory as batches or jobs for `mosectl batch` |
-//! | [`bench`](mod@bench) | The load test of `mosectl bench` |
+//! | [`bench`](mod@bench) | The load test of `mosectl bench`, and its check of batches |
 //! | [`advice`] | Names the stage that limits a pipeline, and the setting that helps, without side effects |
 
 pub mod advice;

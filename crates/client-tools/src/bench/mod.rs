@@ -2,7 +2,9 @@
 //!
 //! `input` turns flags and files into requests. `load` checks them, and sends them at one level of concurrency after
 //! another. `results` is pure: it counts the responses, chooses the next level, and writes the report.
+//! `batch_check` uses the same requests to compare answers instead of times.
 
+pub mod batch_check;
 mod input;
 mod load;
 mod results;
@@ -43,13 +45,17 @@ pub fn max_clients(requested: &[u32]) -> Result<u32> {
 
 /// Runs the test. If a signal interrupts it, returns the results so far and the exit code.
 pub fn run(target: Target, plan: &Plan) -> Result<(Report, Option<u8>)> {
+    block_on(measure(Arc::new(target), plan))
+}
+
+fn block_on<T>(test: impl Future<Output = Result<T>>) -> Result<T> {
     // The other processors are left to a service on this host.
     let threads = std::thread::available_parallelism().map_or(1, |cpus| (cpus.get() / 2).clamp(1, 4));
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)
         .enable_all()
         .build()?;
-    let result = runtime.block_on(measure(Arc::new(target), plan));
+    let result = runtime.block_on(test);
     // A name lookup cannot be cancelled, and must not delay the exit.
     runtime.shutdown_background();
     result

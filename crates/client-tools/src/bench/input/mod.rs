@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use hyper::header::CONTENT_TYPE;
+use hyper::http::uri::PathAndQuery;
 use hyper::{HeaderMap, Method, Request, Uri};
 use mosec_cli::failure::{Failure, Result};
 use mosec_cli::options::http::{HttpArgs, parse_url};
@@ -104,6 +105,15 @@ impl Target {
             request.headers_mut().insert(CONTENT_TYPE, mime.clone());
         }
         request
+    }
+
+    pub(super) fn metrics_request(&self) -> Option<Request<Bytes>> {
+        let mut url = self.url.clone().into_parts();
+        url.path_and_query = Some(PathAndQuery::from_static("/metrics"));
+        let mut request = Request::new(Bytes::new());
+        *request.uri_mut() = Uri::from_parts(url).ok()?;
+        *request.headers_mut() = self.headers.clone();
+        Some(request)
     }
 
     pub(super) fn is_on_this_host(&self) -> bool {

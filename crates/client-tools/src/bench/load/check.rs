@@ -51,7 +51,11 @@ pub(crate) async fn check_samples(target: &Target, plan: &Plan, progress: &mut P
     Ok(())
 }
 
-async fn send_first(target: &Target, timeout: Duration, progress: &mut Progress) -> Result<Success> {
+pub(crate) async fn send_first(
+    target: &Target,
+    timeout: Duration,
+    progress: &mut Progress,
+) -> Result<Success> {
     let sample = target.next_sample();
     let mut response = std::pin::pin!(exchange(target, sample, timeout, false));
     let result = match tokio::time::timeout(PATIENCE, &mut response).await {
@@ -66,7 +70,7 @@ async fn send_first(target: &Target, timeout: Duration, progress: &mut Progress)
     result.map_err(|fault| explain(target, sample, &fault))
 }
 
-fn explain(target: &Target, sample: &Sample, fault: &Fault) -> Failure {
+pub(crate) fn explain(target: &Target, sample: &Sample, fault: &Fault) -> Failure {
     let failure = Failure::from(match (fault.cause, target.url.authority()) {
         (Cause::Connect, Some(address)) => anyhow!("cannot connect to {address}: {}", fault.detail),
         _ => anyhow!(fault.describe(&sample.name)),

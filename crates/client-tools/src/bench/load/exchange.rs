@@ -18,7 +18,18 @@ pub(super) async fn exchange(
     timeout: Duration,
     wants_settings: bool,
 ) -> Result<Success, Fault> {
-    let result = tokio::time::timeout(timeout, send(target, sample, wants_settings)).await;
+    exchange_and_read(target, sample, timeout, wants_settings, |_| {}).await
+}
+
+/// Like [`exchange`], but passes each piece of a successful body to `read`.
+pub(crate) async fn exchange_and_read(
+    target: &Target,
+    sample: &Sample,
+    timeout: Duration,
+    wants_settings: bool,
+    read: impl FnMut(&[u8]),
+) -> Result<Success, Fault> {
+    let result = tokio::time::timeout(timeout, send(target, sample, wants_settings, read)).await;
     result.unwrap_or_else(|_| {
         Err(Fault::new(
             Cause::Timeout,
@@ -27,7 +38,12 @@ pub(super) async fn exchange(
     })
 }
 
-async fn send(target: &Target, sample: &Sample, wants_settings: bool) -> Result<Success, Fault> {
+async fn send(
+    target: &Target,
+    sample: &Sample,
+    wants_settings: bool,
+    mut read: impl FnMut(&[u8]),
+) -> Result<Success, Fault> {
     let mut request = target.request(sample);
     let trace = if wants_settings {
         RouteSettings::TRACE_VALUE
@@ -54,7 +70,11 @@ async fn send(target: &Target, sample: &Sample, wants_settings: bool) -> Result<
     let mut stream = Stream::of(&parts.headers);
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| fault(Cause::Disconnect, error))?;
-        if let (Some(stream), Some(data)) = (&mut stream, frame.data_ref()) {
+        let Some(data) = frame.data_ref() else {
+            continue;
+        };
+        read(data);
+        if let Some(stream) = &mut stream {
             stream.read(data, started.elapsed())?;
         }
     }

@@ -1,6 +1,6 @@
 //! Sends requests and reads their responses.
 
 pub(super) mod check;
-mod exchange;
+pub(super) mod exchange;
 pub(super) mod level;
 mod stream;

@@ -9,9 +9,9 @@ const MAX_PARTS: usize = 512;
 const MAX_ENTRY_BYTES: usize = 512;
 
 pub(crate) struct Entry<'a> {
-    name: &'a str,
-    description: Option<&'a str>,
-    ms: f64,
+    pub(crate) name: &'a str,
+    pub(crate) description: Option<&'a str>,
+    pub(crate) ms: f64,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -26,10 +26,7 @@ pub(crate) struct Part {
 pub(crate) fn entries_of(success: &Success) -> Vec<Entry<'_>> {
     let lines = success.headers.get_all("server-timing").into_iter();
     let lines = lines.filter_map(|line| str::from_utf8(line.as_bytes()).ok());
-    let mut entries: Vec<_> = lines
-        .flat_map(|line| split(line, b','))
-        .filter_map(parse_entry)
-        .collect();
+    let mut entries: Vec<_> = lines.flat_map(parse_line).collect();
     // The entries of the gateway follow those of an engine.
     let ms_of = |name| {
         entries
@@ -50,6 +47,11 @@ pub(crate) fn entries_of(success: &Success) -> Vec<Entry<'_>> {
         entries.push(entry("network", (millis(success.latency) - known).max(0.0)));
     }
     entries
+}
+
+/// Returns the valid entries in one line of the header.
+pub(crate) fn parse_line(line: &str) -> impl Iterator<Item = Entry<'_>> {
+    split(line, b',').into_iter().filter_map(parse_entry)
 }
 
 fn parse_entry(text: &str) -> Option<Entry<'_>> {
