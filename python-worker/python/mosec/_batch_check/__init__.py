@@ -1,4 +1,4 @@
-"""Checks that batches do not change answers, for `TestClient.check_batches` (ADR 100).
+"""Checks that batches do not change answers, for `TestClient.check_batches` (ADR 99).
 
 `check` is the entry. `send` gets the answers, and `answers` decodes them. `sharing` finds out whether batches were
 formed, `differences` and `incidental` compare the answers, and `verdict` writes the report.

@@ -13,6 +13,8 @@ from mosec._batch_check.sharing import Sharing
 
 # An answer belongs to another sample if it is this many times as close to that one.
 _CLOSER = 10
+# Rounding in float32 stays far below this difference.
+_FLOAT32_LIMIT = 0.001
 _MAX_VALUE_CHARACTERS = 60
 
 _RANDOM_HINT = (
@@ -22,6 +24,9 @@ _RANDOM_HINT = (
 _DIFFERENT_HINT = (
     "Check the padding and its mask, `eval()`, and each operation across the first axis. "
     "If the difference is harmless, use the option `tolerance` or `ignore`."
+)
+_FLOAT32_HINT = (
+    "Rounding explains this only in a model with 16 bits or fewer. With float32, set the option `tolerance` to 0.001."
 )
 _SWAP_HINT = "Return the results in the order of the inputs."
 _BINARY_HINT = "Rounding can also change binary data, so compare the decoded values."
@@ -110,6 +115,8 @@ class _Judge:
         lines = [f"Batches do not change the answers of {len(self._expected)} samples."]
         lines += map(_describe_sharing, self._seen.sharing)
         lines.append(self._describe_largest(findings))
+        if any(finding.difference.size > _FLOAT32_LIMIT for finding in findings):
+            lines.append(_FLOAT32_HINT)
         return Report("same", lines)
 
     def _compare(self, answer: Answer, burst: Sequence[Answer]) -> _Finding | None:

@@ -13,12 +13,16 @@ use super::sharing::Sharing;
 
 /// An answer belongs to another sample if it is this many times as close to that one.
 const CLOSER: f64 = 10.0;
+/// Rounding in float32 stays far below this difference.
+const FLOAT32_LIMIT: f64 = 0.001;
 const MAX_VALUE_CHARACTERS: usize = 60;
 
 const RANDOM_HINT: &str = "Call `eval()` on a PyTorch model, turn off sampling, or give each request a seed. \
     If this field may vary, add its name to the option `ignore`.";
 const DIFFERENT_HINT: &str = "Check the padding and its mask, `eval()`, and each operation across the first axis. \
     If the difference is harmless, use the option `tolerance` or `ignore`.";
+const FLOAT32_HINT: &str = "Rounding explains this only in a model with 16 bits or fewer. \
+    With float32, set the option `tolerance` to 0.001.";
 const SWAP_HINT: &str = "Return the results in the order of the inputs.";
 const BINARY_HINT: &str = "Rounding can also change binary data, so compare the decoded values.";
 const FEW_BATCHES_HINT: &str = "Raise `max_wait` or the option `concurrency`, and use samples that can share a batch, \
@@ -157,6 +161,12 @@ impl<'a> Judge<'a> {
         lines.extend(self.seen.sharing.iter().map(describe_sharing));
         let largest = self.describe_largest(&findings);
         lines.push(largest.unwrap_or_else(|| "Largest difference: none.".into()));
+        if findings
+            .iter()
+            .any(|finding| finding.difference.size > FLOAT32_LIMIT)
+        {
+            lines.push(FLOAT32_HINT.into());
+        }
         Report {
             verdict: Verdict::Same,
             lines,
