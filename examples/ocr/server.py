@@ -1,7 +1,7 @@
 """Recognizes text in a PNG or JPEG. Returns the lines with their positions.
 
-Three stages: Decode decodes the image, Find crops the lines of text, and Recognise reads the lines of several requests
-together. The package rapidocr-onnxruntime contains the models, so nothing is downloaded.
+Three stages: Decode decodes the image, Find crops the lines of text, and Recognise turns and reads them in
+batches. The package rapidocr-onnxruntime contains the models, so nothing is downloaded.
 """
 
 import io
@@ -124,7 +124,7 @@ def crop_line(pixels: np.ndarray, box: np.ndarray, original_box: np.ndarray) -> 
 
 
 class Recognise(Worker):
-    """Recognizes the lines of several requests together."""
+    """Finds the upside-down lines of several requests together, and then reads the lines of each request."""
 
     multi_examples = [[[Line(np.zeros((4, 2), np.float32), np.full((48, 320, 3), 255, np.uint8), False)]]]
 
@@ -138,12 +138,13 @@ class Recognise(Worker):
         if not pixels:
             return [{"lines": []} for _ in data]
         upright, angles, _ = self.classifier(pixels)
-        texts, _ = self.recognizer(upright)
         upside_down = [label == "180" and score > self.classifier.cls_thresh for label, score in angles]
         responses, start = [], 0
         for lines in data:
             end = start + len(lines)
-            responses.append(format_response(lines, upside_down[start:end], texts[start:end]))
+            # The recognizer pads lines to the widest one and has no mask, so other requests would change its results.
+            texts, _ = self.recognizer(upright[start:end])
+            responses.append(format_response(lines, upside_down[start:end], texts))
             start = end
         return responses
 
