@@ -2,6 +2,7 @@
 
 import contextlib
 import importlib.util
+import json
 import subprocess
 import sys
 import tempfile
@@ -144,6 +145,29 @@ def map_concurrently() -> Callable[..., list[Any]]:
             return list(threads.map(function, items))
 
     return call
+
+
+@pytest.fixture(scope="session")
+def check_batches() -> Callable[..., None]:
+    """Requires that `mosectl bench --check-batches` passes for a URL. Each sample is bytes, or a value for JSON.
+
+    `source`: the flag that gets the directory of the samples.
+    """
+
+    def check(url: str, samples: Sequence[Any], *flags: str, source: str = "--data-binary=") -> None:
+        with kit.Sandbox() as sandbox:
+            (directory := sandbox.directory / "samples").mkdir()
+            for number, sample in enumerate(samples):
+                if isinstance(sample, bytes):
+                    (directory / f"{number}.bin").write_bytes(sample)
+                else:
+                    (directory / f"{number}.json").write_text(json.dumps(sample))
+            command = ("mosectl", "bench", url, "--check-batches", f"{source}@samples", "--timeout=5m")
+            done = sandbox.run(*command, "--tolerance=0.1%", *flags, status=None)  # the examples use float32
+        print(done.stdout)
+        assert done.returncode == 0, done.stdout + done.stderr
+
+    return check
 
 
 @pytest.fixture(scope="session")

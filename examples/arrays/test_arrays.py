@@ -71,3 +71,7 @@ def test_invalid_sound_is_rejected(service: Any, post: Callable[..., Any]) -> No
 
 def test_client_prints_the_frequency(service: Any, run_client: Callable[..., str]) -> None:
     assert run_client(service.url, "1000") == "1000 Hz: found 1000 Hz\n"
+
+
+def test_batches_do_not_change_answers(service: Any, client: ModuleType, check_batches: Callable[..., None]) -> None:
+    check_batches(f"{service.url}/inference", [client.tone(110), client.tone(440, 0.5), client.tone(3000, 0.1)])

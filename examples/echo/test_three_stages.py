@@ -47,3 +47,7 @@ def test_dry_run_sends_the_example_through_all_stages() -> None:
     messages = [json.loads(line)["fields"]["message"] for line in completed.stderr.splitlines() if line.startswith("{")]
     (result,) = [message for message in messages if message.startswith("dry run result: ")]
     assert "warm up" in result and "warmup_duration" in result
+
+
+def test_batches_do_not_change_answers(service: Any, check_batches: Callable[..., None]) -> None:
+    check_batches(f"{service.url}/inference", [{"text": text} for text in ("a", "two words", "é")])

@@ -98,3 +98,7 @@ def test_client_shows_the_message_of_an_error(embeddings, options, message):
 def test_preload_does_not_change_results(compare_preload, require_hub):
     require_hub(MODEL)
     compare_preload(lambda url: call(f"{url}/v1/embeddings", {"model": "any", "input": TEXTS}))
+
+
+def test_batches_do_not_change_answers(api, check_batches):
+    check_batches(f"{api.base_url}embeddings", [{"model": "any", "input": text} for text in [*TEXTS[2:], TEXTS[:1]]])

@@ -13,13 +13,18 @@ HERE = Path(__file__).parent
 
 
 def test_file_types_are_detected(
-    serve: Callable[..., Any], run_client: Callable[..., str], post: Callable[..., Any], tmp_path: Path
+    serve: Callable[..., Any],
+    run_client: Callable[..., str],
+    post: Callable[..., Any],
+    check_batches: Callable[..., None],
+    tmp_path: Path,
 ) -> None:
     (tmp_path / "empty").touch()
     files = [HERE / "server.py", HERE / "README.md", HERE / "pipeline.yaml", tmp_path / "empty"]
     with serve(HERE / "server.py", "standalone") as service:
         lines = run_client(f"{service.url}/file-type", *files).splitlines()
         status, mime, body = post(f"{service.url}/file-type", b"x")
+        check_batches(f"{service.url}/file-type", [b"x", *(file.read_bytes() for file in files[:3])])
     types = [line.partition(": ")[2].partition(" ")[0] for line in lines]
     assert types == ["python", "markdown", "yaml", "empty"]
     # Very short files are classified by rules, not by the model.

@@ -45,9 +45,14 @@ def expected(predict, photos):
 
 
 @pytest.fixture(scope="module", params=LONG_MODES)
-def classify(request, serve, expected):
+def url(request, serve, expected):
     with serve(Path(__file__).with_name("server.py"), request.param) as service:
-        yield lambda file: requests.post(f"{service.url}/classify", files={"file": file}, timeout=120)
+        yield f"{service.url}/classify"
+
+
+@pytest.fixture
+def classify(url):
+    return lambda file: requests.post(url, files={"file": file}, timeout=120)
 
 
 def png(image, **options):
@@ -106,3 +111,7 @@ def test_a_folder_is_classified_across_an_interruption(serve, photos, predict):
     found = [{"label": row["result.0.label"], "score": float(row["result.0.score"])} for row in rows]
     assert found == [labels[0] for labels in expected]
     assert broken["file"] == "broken.png" and "truncated" in broken["error"]
+
+
+def test_batches_do_not_change_answers(url, photos, check_batches):
+    check_batches(url, [png(photo) for photo in photos], source="--form=file=")

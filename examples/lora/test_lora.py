@@ -85,3 +85,9 @@ def test_a_key_opens_only_the_adapter_with_its_name(serve, adapters):
     env = {"LORA_ADAPTERS": adapters, "MOSEC_KEYS": f"{key} name=acme_2"}
     with serve(HERE / "server.py", "standalone", env=env) as service:
         assert [classify(service._replace(key=key), tenant, "a").status for tenant in TENANTS] == [200, 403, 403]
+
+
+@pytest.mark.long
+def test_batches_do_not_change_answers(serve, adapters, check_batches):
+    with serve(HERE / "server.py", "standalone", env={"LORA_ADAPTERS": adapters}) as service:
+        check_batches(f"{service.url}/inference", TEXTS, "--header=x-tenant: acme")

@@ -36,3 +36,11 @@ def test_requests_of_both_routes_in_a_batch_get_their_own_responses(
 def test_client_prints_the_entropy_of_a_file(service: Any, run_client: Callable[..., str], tmp_path: Path) -> None:
     (tmp_path / "all.bin").write_bytes(ALL_BYTES)
     assert run_client(service.url, tmp_path / "all.bin") == "all.bin: 8.000 bits per byte, 8.000 by /raw\n"
+
+
+def test_batches_do_not_change_answers(service: Any, check_batches: Callable[..., None]) -> None:
+    import msgpack
+
+    samples = [ALL_BYTES, b"aab", b"hello"]
+    check_batches(f"{service.url}/raw", samples)
+    check_batches(f"{service.url}/msgpack", [msgpack.packb({"name": "a", "data": data}) for data in samples])

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kit import fetch_text
+from kit import Service, fetch_text
 
 pytest.importorskip("rapidocr_onnxruntime", reason="examples/ocr/requirements.txt is not installed")
 HERE = Path(__file__).parent
@@ -49,3 +49,32 @@ def test_demo_rejects_a_port_that_is_in_use() -> None:
 def test_preload_does_not_change_results(compare_preload, tmp_path):
     run("pictures.py", tmp_path, "--count", "2")
     compare_preload(lambda url: fetch_text(f"{url}/ocr", (tmp_path / "001.png").read_bytes()), stages=3)
+
+
+ONE_STAGE = f"""
+import sys
+sys.path.append({str(HERE.parent)!r})
+import mosec
+from ocr import server
+
+class Recognise(server.Recognise):
+    def __init__(self):
+        super().__init__()
+        self.decode, self.find = server.Decode(), server.Find()
+
+    def deserialize(self, data):
+        return self.find.forward(self.decode.forward(data))
+
+if __name__ == "__main__":
+    service = mosec.Server()
+    service.append_worker(Recognise, max_batch_size=8, timeout=600)
+    service.run()
+"""
+
+
+@pytest.mark.long
+def test_batches_do_not_change_answers(check_batches, tmp_path):
+    """Joins the stages, because a single replica of `Find` is too slow to fill batches."""
+    run("pictures.py", tmp_path, "--count", "4", "--seed", "7")
+    with Service(tmp_path, ONE_STAGE) as service:
+        check_batches(f"{service.url}/inference", [file.read_bytes() for file in sorted(tmp_path.glob("*.png"))], "-c4")

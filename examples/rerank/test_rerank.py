@@ -25,14 +25,18 @@ def expected(require_hub):
 
 
 @pytest.fixture(scope="module", params=LONG_MODES)
-def rerank(request, serve, post, expected):
+def url(request, serve, expected):
     with serve(Path(__file__).with_name("server.py"), request.param) as service:
+        yield f"{service.url}/v1/rerank"
 
-        def send(**fields):
-            status, _, body = post(f"{service.url}/v1/rerank", json.dumps(fields).encode())
-            return json.loads(body)["results"] if status == 200 else (status, body.decode())
 
-        yield send
+@pytest.fixture
+def rerank(url, post):
+    def send(**fields):
+        status, _, body = post(url, json.dumps(fields).encode())
+        return json.loads(body)["results"] if status == 200 else (status, body.decode())
+
+    return send
 
 
 def test_concurrent_queries_get_the_rankings_of_the_library(rerank, expected, map_concurrently):
@@ -58,3 +62,7 @@ def test_invalid_request_is_rejected(rerank):
 def test_preload_does_not_change_results(compare_preload, require_hub):
     require_hub(MODEL)
     compare_preload(lambda url: call(f"{url}/v1/rerank", {"query": QUERIES[0], "documents": DOCUMENTS})["results"])
+
+
+def test_batches_do_not_change_answers(url, check_batches):
+    check_batches(url, [{"query": query, "documents": DOCUMENTS[:4]} for query in QUERIES])

@@ -15,7 +15,7 @@ import openai
 import pytest
 import speech_models
 from faster_whisper import decode_audio
-from kit import TIMEOUT, Cluster, wait_until
+from kit import TIMEOUT, Cluster, Service, wait_until
 from kit.browser import IS_INSTALLED, MICROPHONE, NOT_INSTALLED, Page, chromium
 from openai.types.realtime import RealtimeServerEvent
 from piper import PiperVoice, SynthesisConfig
@@ -202,3 +202,26 @@ def test_chromium_shows_each_word_once_through_a_rollout_and_a_break(speak: Spea
         shown, spoken = (words(" ".join(texts).replace(" a ", " the ")) for texts in (lines, SENTENCES * len(lines)))
         assert shown == spoken[: len(shown)], lines
         page.assert_clean()
+
+
+WHISPER_OVER_HTTP = f"""
+import sys
+sys.path.append({str(SCRIPT.parent)!r})
+import captions, mosec
+
+class Whisper(captions.Whisper):
+    def deserialize(self, data):
+        return bytes(data)
+
+if __name__ == "__main__":
+    server = mosec.Server()
+    server.append_worker(Whisper, args={{"language": "en"}}, max_batch_size=8, timeout=600)
+    server.run()
+"""
+
+
+@pytest.mark.long
+def test_batches_do_not_change_answers(speak: Speak, check_batches: Any, tmp_path: Path) -> None:
+    """Gives the stage with batches a route of its own, because the check does not speak WebSocket."""
+    with Service(tmp_path, WHISPER_OVER_HTTP, env=ONE_THREAD) as service:
+        check_batches(f"{service.url}/inference", [speak(sentence) for sentence in SENTENCES[:3]], "-c3")

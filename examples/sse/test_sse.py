@@ -51,3 +51,9 @@ def test_client_prints_words_and_raises_errors(
     assert run_client(service.url, "one two") == "one\ntwo\n"
     with pytest.raises(client.StreamError, match="text is required"):
         list(client.stream(service.url, {}))
+
+
+@pytest.mark.parametrize("service", ["standalone"], indirect=True)
+def test_batches_do_not_change_answers(service: Any, check_batches: Callable[..., None]) -> None:
+    """A cluster does not show the batches of this stage to a client."""
+    check_batches(f"{service.url}/inference", [{"text": text} for text in ("a", "two words", "1 2 3")])

@@ -12,8 +12,9 @@ from kit import Program
 from msgspec import msgpack
 from PIL import Image
 
-from examples.conftest import LONG_MODES
-from mosec import Context
+from examples.conftest import LONG_MODES, ONE_THREAD
+from mosec import Context, Server
+from mosec.testing import TestClient
 
 SCRIPT = Path(__file__).with_name("server.py")
 STEPS = 2
@@ -142,3 +143,29 @@ def test_preload_does_not_change_results(compare_preload, env, post):
         return status == 200 and image
 
     compare_preload(draw, **env)
+
+
+@pytest.mark.long
+def test_batches_do_not_change_answers(env, monkeypatch):
+    """Compares the means of blocks of pixels, because rounding can change the bytes of a JPEG file."""
+
+    def decode(body):
+        return numpy.asarray(Image.open(io.BytesIO(msgpack.decode(body))).reduce(4), float)
+
+    monkeypatch.syspath_prepend(SCRIPT.parents[1])
+    from stable_diffusion.server import Draw
+
+    server = Server()
+    weights = [{"path": str(env["DIFFUSION_WEIGHTS"])}]
+    server.append_worker(
+        Draw,
+        args={"steps": STEPS},
+        model_files=weights,
+        max_batch_size=4,
+        max_wait="100ms",
+        timeout=600,
+        env=[ONE_THREAD],
+    )
+    bodies = [msgpack.encode({"prompt": prompt, "seed": seed}) for prompt, seed in REQUESTS]
+    with TestClient(server) as client:
+        print(client.check_batches("/inference", content=bodies, concurrency=4, decode=decode))

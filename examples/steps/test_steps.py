@@ -128,3 +128,8 @@ def test_invalid_request_is_rejected(service: Any, post: Callable[..., Any], dat
 def test_preload_does_not_change_results(compare_preload, require_model, client):
     require_model(language_model.download)
     compare_preload(lambda url: list(client.generate(url, QUESTION, max_tokens=3, logits=True)))
+
+
+def test_batches_do_not_change_answers(service: Any, check_batches: Callable[..., None]) -> None:
+    samples = [{"prompt": prompt, "max_tokens": 3} for prompt in (QUESTION, STORY, "Hello!")]
+    check_batches(f"{service.url}/inference", samples, "-c4", "--ignore=batch")

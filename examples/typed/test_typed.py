@@ -1,6 +1,7 @@
 """Tests the validation of requests, on one machine and on a cluster."""
 
 from collections.abc import Callable
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -45,3 +46,14 @@ def test_client_prints_the_response_and_the_error(service: Any, run_client: Call
     response, error = run_client(service.url).splitlines()
     assert "'total': 3.0" in response
     assert error == "422: request validation error: Expected `int`, got `str` - at `$.count`"
+
+
+def test_batches_do_not_change_answers(service: Any, check_batches: Callable[..., None]) -> None:
+    orders = [msgspec.msgpack.encode(VALID_ORDER | {"count": count}) for count in (1, 2, 3)]
+    check_batches(f"{service.url}/inference", orders, "--ignore=batch")
+
+
+def test_batches_do_not_change_answers_in_json(serve: Callable[..., Any], check_batches: Callable[..., None]) -> None:
+    orders = [VALID_ORDER | {"count": count} for count in (1, 2, 3)]
+    with serve(Path(__file__).with_name("json_server.py"), "standalone") as service:
+        check_batches(f"{service.url}/inference", orders, "--ignore=batch")

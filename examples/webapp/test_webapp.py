@@ -88,3 +88,9 @@ def test_curl_uploads_a_picture(service: Any, picture: Path) -> None:
 
     assert json.loads(upload(2)) == PALETTE
     assert upload(13) == "request validation error: Input should be less than or equal to 12 - at `$.colors`"
+
+
+def test_batches_do_not_change_answers(service: Any, check_batches: Callable[..., None]) -> None:
+    pairs = [{"text": text, "background": "#ffffff"} for text in ("#000000", "#808080", "#ffff00")]
+    # A quick stage with adaptive batching forms batches only if many requests arrive at once.
+    check_batches(f"{service.url}/contrast", pairs, "-c128", f"--header=authorization: Bearer {service.key}")
