@@ -78,3 +78,15 @@ def test_the_client_of_the_example(minilm):
     with Sandbox(env={"HF_HUB_OFFLINE": 1}) as sandbox:
         done = sandbox.run(sys.executable, EXAMPLE / "client.py", "--address", minilm, *shlex.split(texts))
     assert done.stdout == output
+
+
+def test_batches_do_not_change_answers(minilm):
+    """Only requests of the same shape share a batch."""
+    flags = []
+    for first in (1000, 2000, 3000):
+        values = {"input_ids": [101, first, 102], "attention_mask": [1, 1, 1], "token_type_ids": [0, 0, 0]}
+        inputs = [{"name": name, "datatype": "INT64", "shape": [1, 3], "data": data} for name, data in values.items()]
+        flags += ["-d", json.dumps({"inputs": inputs})]
+    with Sandbox() as sandbox:
+        done = sandbox.run("mosectl", "bench", f"http://{minilm}/v2/models/minilm/infer", "--check-batches", *flags)
+    assert done.stdout.startswith("Batches do not change the answers of 3 samples.")
