@@ -192,3 +192,17 @@ def test_dry_run_answers_the_example(script, tmp_path):
 @pytest.mark.long
 def test_preload_does_not_change_results(compare_preload, script, client):
     compare_preload(lambda url: list(client.ask(url, QUESTION, max_tokens=16)), stages=3, script=script, **ONE_THREAD)
+
+
+@pytest.mark.long
+def test_batches_do_not_change_answers(serve, script, check_batches, tmp_path):
+    """Has two passages, so that the lists of several requests fit into one batch of the reranker."""
+    project = shutil.copytree(script.parent, tmp_path / "rag", ignore=shutil.ignore_patterns("documents"))
+    (project / "documents").mkdir()
+    (project / "documents/dog.txt").write_text("The name of the office dog is Biscuit.")
+    (project / "documents/printer.txt").write_text("The printer is in room 212.")
+    # Rounding in the engine can change a later token, and its cache changes the usage.
+    options = {"model": "any", "temperature": 0, "max_tokens": 2}
+    samples = [options | {"messages": [{"role": "user", "content": question}]} for question in list(FACTS)[2:]]
+    with serve(project / "server.py", "standalone", env=ONE_THREAD) as service:
+        check_batches(f"{service.url}/v1/chat/completions", samples, "-c4", "--ignore=cached_tokens")

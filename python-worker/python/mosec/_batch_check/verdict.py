@@ -31,7 +31,8 @@ _FLOAT32_HINT = (
 _SWAP_HINT = "Return the results in the order of the inputs."
 _BINARY_HINT = "Rounding can also change binary data, so compare the decoded values."
 _FEW_BATCHES_HINT = (
-    "Raise `max_wait` or the option `concurrency`, and use samples that can share a batch, such as those of one shape."
+    "Raise `max_wait` or the option `concurrency`, and use samples that can share a batch, "
+    "such as short lists or tensors of one shape."
 )
 _NO_STAGE = (
     "No stage of this route shows batches. Set `max_batch_size`. "

@@ -26,7 +26,7 @@ const FLOAT32_HINT: &str = "Rounding explains this only in a model with 16 bits 
 const SWAP_HINT: &str = "Return the results in the order of the inputs.";
 const BINARY_HINT: &str = "Rounding can also change binary data, so compare the decoded values.";
 const FEW_BATCHES_HINT: &str = "Raise `max_wait` or the option `concurrency`, and use samples that can share a batch, \
-    such as those of one shape.";
+    such as short lists or tensors of one shape.";
 const NO_STAGE: &str = "No stage of this route shows batches. Set `max_batch_size`. \
     A gateway with `--admin` hides batches, and a cluster hides those of a later `SSEWorker`.";
 
