@@ -423,6 +423,8 @@ fn router(api: Api, raft: RaftService) -> Router<Stack<AccessLayer, NoLayer>> {
         .layer(AccessLayer(api.revocations.clone()))
         .http2_keepalive_interval(Some(PING_INTERVAL))
         .http2_keepalive_timeout(Some(PING_TIMEOUT))
+        // Calls that expire while this member pauses must not close the connection of the others.
+        .http2_max_pending_accept_reset_streams(Some(4 * MAX_STREAMS as usize))
         .max_concurrent_streams(MAX_STREAMS);
     let api = ApiService(Arc::new(api));
     let raft = RaftServer::new(raft)

@@ -13,11 +13,14 @@ use prost::Message;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
+use super::HEALTH_CHECK;
+use super::contents::take_field;
 use super::messages::{ConfigResponse, Model, ModelMetadata, ServerMetadata};
 use super::translate::{self, BinaryForm, MAX_OUTLINE_BYTES};
 use super::wire::{self, GrpcError};
 use crate::access_log;
 use crate::http::errors::ErrorFormat;
+use crate::http::hint;
 use crate::http::request_body::RequestBody;
 use crate::http::response::HttpResponse;
 use crate::limits::body_memory::MemoryPermit;
@@ -25,6 +28,7 @@ use crate::pages::tensors::{EXTENSIONS, SERVER_NAME, are_ready};
 use crate::request::inbound::Inbound;
 use crate::request::{self, Admitted, key_rejection};
 use crate::routing::route::JSON_LENGTH;
+use crate::routing::weighted::PathRoutes;
 use crate::shared::Shared;
 
 /// Copying this much takes about 0.5 ms. More work runs on another thread.
@@ -48,8 +52,30 @@ impl GrpcCall<'_> {
             "ModelMetadata" => self.describe::<ModelMetadata>("").await,
             "ModelConfig" => self.describe::<ConfigResponse>("/config").await,
             "ModelReady" | "ServerReady" | "ServerLive" | "ServerMetadata" => self.probe(method).await,
+            HEALTH_CHECK => self.check_health().await,
             _ => Err(GrpcError::new(ErrorCode::MethodNotAllowed, OTHER_METHOD)),
         }
+    }
+
+    /// Serves `grpc.health.v1`. Like Triton, it reports `ServerReady` for any name of a service.
+    async fn check_health(&mut self) -> Result<HttpResponse, GrpcError> {
+        const SERVING: u32 = 1;
+        const NOT_SERVING: u32 = 2;
+        self.read_small_message().await?;
+        access_log::record(|line| line.is_omitted = true);
+        let status = if self.is_server_ready() {
+            SERVING
+        } else {
+            NOT_SERVING
+        };
+        // A number is encoded as a message with the field 1.
+        wire::respond(&status, HeaderMap::new())
+    }
+
+    fn is_server_ready(&self) -> bool {
+        let table = self.shared.router.routes.load();
+        let models = &table.tensors.by_name;
+        !models.is_empty() && are_ready(self.shared, models.values())
     }
 
     async fn probe(&mut self, method: &str) -> Result<HttpResponse, GrpcError> {
@@ -58,8 +84,7 @@ impl GrpcCall<'_> {
         let table = self.shared.router.routes.load();
         let is_healthy = match method {
             "ServerLive" => true,
-            "ServerReady" if table.tensors.by_name.is_empty() => false,
-            "ServerReady" => are_ready(self.shared, table.tensors.by_name.values()),
+            "ServerReady" => self.is_server_ready(),
             "ModelReady" => table
                 .tensors
                 .find(&name, &version)
@@ -96,7 +121,8 @@ impl GrpcCall<'_> {
         shared.admission.reserve(&mut self.request.permits)?;
         // The message and its copy share a permit. With two, a large call would wait for itself.
         let mut permit = MemoryPermit::default();
-        let message = wire::read(shared, self.request, limit, &mut permit).await?;
+        let describe_limit = |start: &[u8]| describe_limit(shared, start, limit);
+        let message = wire::read(shared, self.request, limit, describe_limit, &mut permit).await?;
         let size = message.len();
         let mut message = translate::decode(message)?;
         let name = &message.model_name;
@@ -156,9 +182,22 @@ impl GrpcCall<'_> {
     }
 
     async fn read_model(&mut self) -> Result<Model, GrpcError> {
-        let mut permit = MemoryPermit::default();
-        let message = wire::read(self.shared, self.request, MAX_OUTLINE_BYTES as u64, &mut permit).await?;
+        let message = self.read_small_message().await?;
         Model::decode(message).map_err(|error| error.to_string().into())
+    }
+
+    async fn read_small_message(&mut self) -> Result<Bytes, GrpcError> {
+        let limit = MAX_OUTLINE_BYTES as u64;
+        let describe_limit =
+            |_: &[u8]| format!("the limit is {limit} bytes for this method: send only a name");
+        wire::read(
+            self.shared,
+            self.request,
+            limit,
+            describe_limit,
+            &mut MemoryPermit::default(),
+        )
+        .await
     }
 
     /// Changes the head to that of the same call over HTTP, and admits the request.
@@ -216,6 +255,23 @@ impl GrpcCall<'_> {
             bytes.extend_from_slice(&data);
         }
         Ok((head.headers, permit.attach_to(bytes.into())))
+    }
+}
+
+/// Explains the limit of the model that the `start` of a message names. `applied`: the limit that the message exceeds.
+fn describe_limit(shared: &Shared, mut start: &[u8], applied: u64) -> String {
+    let table = shared.router.routes.load();
+    // Encoders write fields in the order of their numbers.
+    let route = match take_field(&mut start) {
+        Ok((1, name)) => table.tensors.by_name.get(&*String::from_utf8_lossy(name)),
+        _ => None,
+    };
+    match route.and_then(PathRoutes::main_route) {
+        Some(route) if route.pipeline.max_request_bytes <= applied => {
+            hint::of_size(route.pipeline.max_request_bytes)
+        }
+        Some(_) => format!("the limit is {applied} bytes for a client without a valid API key: send one"),
+        None => format!("the limit is {applied} bytes for any model, and the message names no known one"),
     }
 }
 

@@ -29,6 +29,7 @@ use crate::request::{self, inbound::Inbound};
 use crate::shared::Shared;
 
 const SERVICE: &str = "/inference.GRPCInferenceService/";
+const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
 const OTHER_SERVICE: &str = "gRPC is only served for inference.GRPCInferenceService, and for routes with the protocol open_inference: use HTTP for engines and other workers";
 
 /// Returns whether a request is for [`handle`]. Each request passes this check.
@@ -58,6 +59,8 @@ pub(crate) fn handle<'a>(shared: &'a Arc<Shared>, request: &'a mut Inbound) -> B
                 if !response.headers().contains_key(response::X_REQUEST_ID) {
                     response::add_request_id(&mut response, shared.new_request_id());
                 }
+                let accepted = wire::accepted_encodings(shared);
+                response.headers_mut().insert(wire::ACCEPT_ENCODING, accepted);
                 to_status(*response)
             })
     })
@@ -65,11 +68,7 @@ pub(crate) fn handle<'a>(shared: &'a Arc<Shared>, request: &'a mut Inbound) -> B
 
 async fn serve(shared: &Arc<Shared>, request: &mut Inbound) -> Result<HttpResponse, GrpcError> {
     let uri = request.head.uri.clone();
-    let Some(method) = uri
-        .path()
-        .strip_prefix(SERVICE)
-        .filter(|_| is_served(shared, uri.path()))
-    else {
+    let Some(method) = served_method(shared, uri.path()) else {
         return Box::pin(pass_on(shared, request)).await;
     };
     let deadline = wire::timeout(&request.head.headers).map(|time| Instant::now() + time);
@@ -92,12 +91,19 @@ async fn serve(shared: &Arc<Shared>, request: &mut Inbound) -> Result<HttpRespon
     }
 }
 
+/// Returns the method for [`GrpcCall::serve`], or `None` if the call is left to the routes.
+///
 /// Without models, only the checks of health are served, because clients poll them during the first deployment.
-fn is_served(shared: &Shared, path: &str) -> bool {
+fn served_method<'a>(shared: &Shared, path: &'a str) -> Option<&'a str> {
     let table = shared.router.routes.load();
     let has_route = |path| table.find(path).is_some() || table.candidates(path).is_some();
-    !table.tensors.by_name.is_empty()
-        || (path.ends_with("Ready") || path.ends_with("Live")) && !has_route(path) && !has_route("/v2")
+    if path == HEALTH_CHECK {
+        return (!has_route(path)).then_some(HEALTH_CHECK);
+    }
+    let method = path.strip_prefix(SERVICE)?;
+    let is_probe = method.ends_with("Ready") || method.ends_with("Live");
+    let has_models = !table.tensors.by_name.is_empty();
+    (has_models || (is_probe && !has_route(path) && !has_route("/v2"))).then_some(method)
 }
 
 /// Handles a call like any other request, because a route may implement it. Explains a response that is not gRPC.

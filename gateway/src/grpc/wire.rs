@@ -1,8 +1,10 @@
 //! The form of gRPC in HTTP/2: the prefix of a message, its compression, the timeout and the status.
 
+use std::io::Read;
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes};
+use flate2::bufread::{GzDecoder, ZlibDecoder};
 use futures_util::{StreamExt as _, stream};
 use http_body_util::{BodyStream, StreamBody};
 use hyper::body::Frame;
@@ -27,6 +29,7 @@ use crate::shared::Shared;
 
 pub(super) const MIME: &str = "application/grpc";
 pub(super) const STATUS: HeaderName = HeaderName::from_static("grpc-status");
+pub(super) const ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
 /// A flag for compression, and the length of the message.
 const PREFIX_BYTES: usize = 5;
 /// The field `raw_output_contents` has the number 6, and a length.
@@ -75,23 +78,51 @@ pub(super) fn timeout(headers: &HeaderMap) -> Option<Duration> {
     ))
 }
 
+/// Returns the compressions that [`read`] accepts.
+pub(super) fn accepted_encodings(shared: &Shared) -> HeaderValue {
+    HeaderValue::from_static(match shared.compressor {
+        Some(_) => "identity,deflate,gzip",
+        None => "identity",
+    })
+}
+
 /// Reads the only message of a call, within the limits for all bodies.
+///
+/// `describe_limit`: gets the start of a message that is too large, which may be empty, and explains its limit.
 pub(super) async fn read(
     shared: &Shared,
     request: &mut Inbound,
     max_bytes: u64,
+    describe_limit: impl Fn(&[u8]) -> String,
     permit: &mut MemoryPermit,
 ) -> Result<Bytes, GrpcError> {
-    let explain = |code: ErrorCode| match code {
+    let encoding = request.head.headers.get("grpc-encoding");
+    let coding = match encoding.map(HeaderValue::as_bytes) {
+        Some(b"gzip") => Some(ContentCoding::Gzip),
+        Some(b"deflate") => Some(ContentCoding::Deflate),
+        _ => None,
+    };
+    let explain = |code: ErrorCode, body: &[u8]| match code {
         ErrorCode::BodyTooLarge => {
-            GrpcError::new(code, format!("{}: {}", code.text(), hint::of_size(max_bytes)))
+            let limit = describe_limit(&start_of_message(body, coding));
+            GrpcError::new(code, format!("{}: {limit}", code.text()))
         }
         _ => code.into(),
     };
     let limit = usize::try_from(max_bytes).unwrap_or(usize::MAX);
     let with_prefix = limit.saturating_add(PREFIX_BYTES);
-    let body = receive::read(shared, request, with_prefix, None, permit, || Ok(())).await;
-    let body = body.map_err(explain)?.to_bytes();
+    let mut start = Vec::new();
+    let body = receive::read(
+        shared,
+        request,
+        with_prefix,
+        None,
+        permit,
+        Some(&mut start),
+        || Ok(()),
+    )
+    .await;
+    let body = body.map_err(|code| explain(code, &start))?.to_bytes();
     request.body = Default::default();
     let is_compressed = match body.split_first_chunk::<PREFIX_BYTES>() {
         Some((&[flag @ (0 | 1), a, b, c, d], rest))
@@ -105,23 +136,32 @@ pub(super) async fn read(
     if !is_compressed {
         return Ok(message);
     }
-    let coding = request
-        .head
-        .headers
-        .get("grpc-encoding")
-        .map(HeaderValue::as_bytes);
-    let (compressor, coding) = match (&shared.compressor, coding) {
-        (Some(compressor), Some(b"gzip")) => (compressor, ContentCoding::Gzip),
-        (Some(compressor), Some(b"deflate")) => (compressor, ContentCoding::Deflate),
-        _ => {
-            return Err(GrpcError::new(
-                ErrorCode::UnsupportedCoding,
-                hint::COMPRESSED_TENSORS,
-            ));
-        }
+    let Some((compressor, coding)) = shared.compressor.as_ref().zip(coding) else {
+        return Err(GrpcError::new(
+            ErrorCode::UnsupportedCoding,
+            hint::COMPRESSED_TENSORS,
+        ));
     };
     let plain = compressor.decompress_request(coding, message, limit, &shared.body_memory, permit);
-    plain.await.map_err(explain)
+    plain.await.map_err(|code| explain(code, &body))
+}
+
+/// Returns the first bytes of the message in a body that may be incomplete.
+fn start_of_message(body: &[u8], coding: Option<ContentCoding>) -> Vec<u8> {
+    /// Enough for the name of a model.
+    const BYTES: u64 = 1024;
+    let Some(([flag, ..], message)) = body.split_first_chunk::<PREFIX_BYTES>() else {
+        return Vec::new();
+    };
+    let reader: Box<dyn Read> = match (flag, coding) {
+        (0, _) => Box::new(message),
+        (_, Some(ContentCoding::Gzip)) => Box::new(GzDecoder::new(message)),
+        _ => Box::new(ZlibDecoder::new(message)),
+    };
+    let mut start = Vec::new();
+    // The bytes before an error are kept.
+    let _ = reader.take(BYTES).read_to_end(&mut start);
+    start
 }
 
 /// Creates the response of a call that has succeeded. The headers become its metadata.

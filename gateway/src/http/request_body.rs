@@ -83,6 +83,9 @@ impl Default for RequestBody {
     }
 }
 
+/// Enough for the first field of a message, also after the tables of its compression.
+const REJECTED_START_BYTES: usize = 4096;
+
 /// Reads one request body.
 pub(crate) struct BodyReader<'a> {
     pub(crate) body: &'a mut Incoming,
@@ -98,6 +101,8 @@ pub(crate) struct BodyReader<'a> {
     pub(crate) expects_continue: bool,
     /// Whether the client must send the rest of this body before its next request on the connection, as in HTTP/1.
     pub(crate) blocks_next_request: bool,
+    /// Gets the first bytes of a body that is too large, if any were read.
+    pub(crate) rejected_start: Option<&'a mut Vec<u8>>,
 }
 
 impl BodyReader<'_> {
@@ -174,6 +179,9 @@ impl BodyReader<'_> {
                 Some(Err(_)) => return Err(ErrorCode::BodyUnreadable),
             };
             if data.len() > self.max_bytes - received.len() {
+                if let Some(start) = &mut self.rejected_start {
+                    start.extend(received.iter().chain(&data).take(REJECTED_START_BYTES));
+                }
                 return Err(ErrorCode::BodyTooLarge);
             }
             if received.is_empty() && self.body.is_end_stream() {

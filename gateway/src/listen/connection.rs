@@ -35,6 +35,9 @@ const BUFFER_BYTES: usize = 64 * 1024;
 const MAX_HEAD_BYTES: u32 = 64 * 1024;
 /// Maximum number of requests in progress on one HTTP/2 connection. This is hyper's default.
 const MAX_STREAMS: u32 = 200;
+/// Number of requests that a client may cancel before the gateway has seen them. Beyond it, h2 closes the connection with
+/// all other requests. Its default of 20 is too low for a pause, in which each stream can expire several times.
+const MAX_EARLY_RESETS: usize = 20 * MAX_STREAMS as usize;
 /// With the default of 16 KiB, each frame of a large tensor costs a system call. A frame must arrive within `body_idle_timeout`.
 const TENSOR_FRAME_BYTES: u32 = 256 * 1024;
 /// The calls of a gRPC client share one connection, and the default of 1 MiB has room for only one image.
@@ -217,6 +220,7 @@ fn http_builder(config: &Config) -> auto::Builder<StreamExecutor> {
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)
         .max_concurrent_streams(MAX_STREAMS)
+        .max_pending_accept_reset_streams(MAX_EARLY_RESETS)
         .max_header_list_size(MAX_HEAD_BYTES)
         .max_send_buf_size(BUFFER_BYTES);
     builder

@@ -45,7 +45,7 @@ pub(super) async fn receive_body(
     };
     let limit = max_bytes(route, coding.is_some());
     let dir = large::spool_dir(shared, route, request);
-    let mut body = match read(shared, request, limit, dir, &mut memory, check_admission).await? {
+    let mut body = match read(shared, request, limit, dir, &mut memory, None, check_admission).await? {
         Payload::Bytes(body) => body,
         file => return Ok(file),
     };
@@ -98,7 +98,16 @@ pub(super) async fn store_early(
         return Err(code);
     }
     let mut memory = MemoryPermit::default();
-    let body = read(shared, request, max_bytes, spool_dir, &mut memory, || Ok(())).await;
+    let body = read(
+        shared,
+        request,
+        max_bytes,
+        spool_dir,
+        &mut memory,
+        None,
+        || Ok(()),
+    )
+    .await;
     request.head.headers.remove(EXPECT);
     let body = match body? {
         Payload::Bytes(body) => Payload::Bytes(memory.attach_to(body)),
@@ -121,6 +130,7 @@ pub(crate) async fn read(
     max_bytes: usize,
     spool_dir: Option<&Path>,
     permit: &mut MemoryPermit,
+    rejected_start: Option<&mut Vec<u8>>,
     check_admission: impl Fn() -> Result<(), ErrorCode>,
 ) -> Result<Payload, ErrorCode> {
     let Inbound {
@@ -141,6 +151,7 @@ pub(crate) async fn read(
         config: &shared.config,
         expects_continue: head.headers.contains_key(EXPECT),
         blocks_next_request: head.version <= Version::HTTP_11,
+        rejected_start,
     };
     let admit_upload = || shared.clients.admit_upload(sender.peer, &head.headers);
     reader.read(check_admission, admit_upload).await

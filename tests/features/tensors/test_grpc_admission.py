@@ -1,7 +1,10 @@
 """Calls of gRPC pass the same admission as requests of HTTP."""
 
+import gzip
 import json
+import random
 import shlex
+import signal
 import subprocess
 import sys
 from collections import Counter
@@ -15,6 +18,8 @@ from tritonclient.grpc.service_pb2_grpc import GRPCInferenceServiceStub
 
 SCRIPT = Path(__file__).parent / "service/admission.py"
 INFER = "/inference.GRPCInferenceService/ModelInfer"
+HEALTH = "/grpc.health.v1.Health/Check"
+SERVING, NOT_SERVING = b"\x08\x01", b"\x08\x02"
 
 
 def connect(server):
@@ -65,6 +70,7 @@ def own():
         with connect(cluster) as channel:
             stub = GRPCInferenceServiceStub(channel)
             assert not stub.ServerReady(messages.ServerReadyRequest()).ready
+            assert channel.unary_unary(HEALTH)(b"") == NOT_SERVING
             assert error(stub.ModelInfer, message("open")).startswith("UNIMPLEMENTED: gRPC is only served for")
         deploy(cluster, "open")
         yield cluster
@@ -84,7 +90,7 @@ def test_keys_and_their_limits(own, stub):
     deploy(own, "closed", keys="required", max_request_size="6MiB")
     # The gateway has no memory for two copies of this.
     large = message("closed", padding="x" * (5 << 20))
-    assert "the limit is 1048576 bytes" in error(stub.ModelInfer, large)
+    assert "the limit is 1048576 bytes for a client without a valid API key" in error(stub.ModelInfer, large)
     assert error(stub.ModelInfer, message("closed")).startswith("UNAUTHENTICATED: an API key is required")
     assert error(stub.ModelConfig, messages.ModelConfigRequest(name="closed")).startswith("UNAUTHENTICATED")
     assert error(stub.ModelInfer, message("closed"), metadata=other).startswith("PERMISSION_DENIED")
@@ -104,6 +110,19 @@ def test_the_size_is_limited_in_each_form(own, stub, compression):
         text = error(stub.ModelInfer, request, compression=compression)
         assert text.startswith("RESOURCE_EXHAUSTED: request body is too large: the limit is")
     wait_until(lambda: read_metric(own.url, "mosec_gateway_body_bytes") == 0, "the memory is free")
+
+
+@pytest.mark.parametrize("compression", grpc.Compression)
+def test_a_large_message_is_told_the_limit_of_its_own_model(own, stub, compression):
+    deploy(own, "wide", "same", max_request_size="2MiB")
+    for padding in ("x" * (3 << 20), random.Random(0).randbytes(3 << 20).hex()):
+        for model, expected in (
+            ("open", "1048576 bytes: raise"),
+            ("wide", "2097152 bytes: raise"),
+            ("no", "any model"),
+        ):
+            assert expected in error(stub.ModelInfer, message(model, padding=padding), compression=compression)
+    own.mosectl("delete", "wide")
 
 
 def test_a_deadline_reaches_the_worker_and_is_no_failure_of_the_revision(own, stub, tmp_path):
@@ -268,3 +287,35 @@ def test_an_engine_with_only_grpc_fails_at_its_start(tmp_path, place):
     script.write_text(f"import mosec\nserver = mosec.Server()\nserver.append_engine({command!r})\nserver.run()\n")
     with Program(tmp_path, script, "--address", "127.0.0.1", "--port", 0) as program:
         assert "the engine offers only gRPC" in program.result(1)
+
+
+def test_a_script_has_the_standard_health_check_and_names_its_compressions(tmp_path):
+    with Service(tmp_path, SCRIPT) as service, connect(service) as channel:
+        check = channel.unary_unary(HEALTH)
+        assert check(b"") == check(b"\n\x05probe") == SERVING
+        assert error(channel.unary_unary(HEALTH.replace("Check", "Watch")), b"").startswith("UNIMPLEMENTED")
+        # Clients of gRPC hide this header.
+        compressed = gzip.compress(message("probe").SerializeToString())
+        (tmp_path / "body").write_bytes(b"\x01" + len(compressed).to_bytes(4) + compressed)
+        command = ["curl", "-si", "--http2-prior-knowledge", "--data-binary", f"@{tmp_path}/body", service.url + INFER]
+        command += ["-H", "content-type: application/grpc", "-H", "grpc-encoding: gzip"]
+        head = subprocess.check_output(command, text=True).splitlines()
+        assert {"grpc-status: 12", "grpc-accept-encoding: identity"} <= set(head)
+
+
+def test_calls_that_expire_in_a_pause_leave_the_others_of_their_connection_alone(tmp_path):
+    with Service(tmp_path, SCRIPT) as service, connect(service) as channel:
+        infer = GRPCInferenceServiceStub(channel).ModelInfer
+        infer(message("probe"), timeout=TIMEOUT)
+        patient = infer.future(message("probe", hold=str(tmp_path)), timeout=TIMEOUT)
+        wait_until((tmp_path / "started").exists, "the worker has the call")
+        service.process.send_signal(signal.SIGSTOP)
+        try:
+            for _ in range(4):
+                calls = [infer.future(message("probe"), timeout=0.3) for _ in range(150)]
+                assert {call.code() for call in calls} == {grpc.StatusCode.DEADLINE_EXCEEDED}
+        finally:
+            service.process.send_signal(signal.SIGCONT)
+        assert channel.unary_unary(HEALTH)(b"", timeout=TIMEOUT) == SERVING
+        assert not patient.done(), patient.details()
+        patient.cancel()
