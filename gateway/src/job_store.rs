@@ -1,5 +1,6 @@
 //! Opens the job store when it is first needed, and keeps its state for the control plane.
 
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use mosec_types::load::JobReport;
 use mosec_types::text::with_causes;
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
+use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -88,6 +90,21 @@ impl JobStore {
         result
     }
 
+    /// Warns if this script is about to answer the jobs of another. It cannot leave them, because it may be the same
+    /// service after a change (ADR 74).
+    pub(crate) async fn take_over(&self, pipeline: &PipelineSpec) {
+        let script = describe_script(pipeline);
+        match self.open().take_over(&script).await {
+            Ok(Some((previous, jobs))) => tracing::warn!(
+                store = %self.location, jobs, previous, script,
+                "this script will answer unfinished jobs of another: if it is another service, stop it and give it its own --job-store"
+            ),
+            // Clients must still be able to read and delete their results.
+            Ok(None) | Err(Error::DiskFull { .. }) => {}
+            Err(error) => self.log(&error),
+        }
+    }
+
     /// Returns the store for a request, after the background task has joined it.
     pub(crate) async fn get(&self) -> Result<&Store, Error> {
         let store = self.open();
@@ -102,7 +119,7 @@ impl JobStore {
 
     /// Returns false if [`Self::open`] would create a file.
     pub(crate) fn exists(&self) -> bool {
-        self.store.get().is_some() || self.location.path().is_none_or(std::path::Path::exists)
+        self.store.get().is_some() || self.location.path().is_none_or(Path::exists)
     }
 
     /// Logs an error with its causes, unless one was logged recently.
@@ -113,8 +130,20 @@ impl JobStore {
     }
 }
 
-/// Returns a name that the copies of a script share if they serve the same model. It is a hash, because arguments may be secret.
+/// Returns a name that the copies of a script share if they serve the same model.
 pub(crate) fn script_name(config: &Config, pipeline: &PipelineSpec) -> String {
+    short_hash(&json!([config.port, models_of(pipeline)]))
+}
+
+/// Returns the file of a script, and a hash of its models.
+fn describe_script(pipeline: &PipelineSpec) -> String {
+    let source = &pipeline.source;
+    let file = Path::new(&source.dir).join(source.main.as_deref().unwrap_or_default());
+    format!("{} ({})", file.display(), short_hash(&models_of(pipeline)))
+}
+
+/// Returns the parts of a script that select its models. Store only a hash, because arguments may be secret.
+fn models_of(pipeline: &PipelineSpec) -> Value {
     let stages = pipeline.stages.iter().map(|stage| {
         (
             &stage.class,
@@ -122,6 +151,9 @@ pub(crate) fn script_name(config: &Config, pipeline: &PipelineSpec) -> String {
             stage.engine.as_ref().map(|it| &it.command),
         )
     });
-    let text = serde_json::json!([config.port, Vec::from_iter(stages)]).to_string();
-    hex::encode(&digest(&SHA256, text.as_bytes()).as_ref()[..8])
+    json!(Vec::from_iter(stages))
+}
+
+fn short_hash(value: &Value) -> String {
+    hex::encode(&digest(&SHA256, value.to_string().as_bytes()).as_ref()[..8])
 }

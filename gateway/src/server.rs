@@ -107,7 +107,9 @@ impl Gateway {
             .as_ref()
             .context("routes with jobs need --job-store")?;
         let opened = store.join(&script_name(&self.shared.config, pipeline)).await;
-        opened.with_context(|| format!("cannot open the job store {}: check --job-store", store.location))
+        opened.with_context(|| format!("cannot open the job store {}: check --job-store", store.location))?;
+        store.take_over(pipeline).await;
+        Ok(())
     }
 
     /// Serves requests until `stop` is cancelled. Then rejects new requests, and waits for those in flight.

@@ -48,6 +48,28 @@ impl Store {
         })
     }
 
+    /// Records that the script with this description now uses the store. If the previous one was another and has left
+    /// unfinished jobs, returns its description and their number.
+    pub fn take_over<'a>(&'a self, script: &'a str) -> BoxFuture<'a, Result<Option<(String, i64)>>> {
+        Box::pin(async move {
+            let mut tx = self.db().write().await?;
+            let delete = "DELETE FROM mosec_counters WHERE kind = 'script' RETURNING name";
+            let previous = tx.query(delete, params![]).await?.first().map(|row| row.text(0));
+            let insert = "INSERT INTO mosec_counters (kind, name, value) VALUES ('script', $1, 1)";
+            tx.query(insert, params![script]).await?;
+            let counts = "SELECT value FROM mosec_counters WHERE kind = 'unfinished'";
+            let unfinished = tx
+                .query(counts, params![])
+                .await?
+                .iter()
+                .map(|row| row.int(0))
+                .sum();
+            tx.commit().await?;
+            let other = previous.filter(|previous| previous != script && unfinished > 0);
+            Ok(other.map(|other| (other, unfinished)))
+        })
+    }
+
     /// Shows that the service runs, until this future is dropped. Its name may change meanwhile.
     pub async fn stay_joined(&self, service: impl Fn() -> String) -> Infallible {
         let mut before = None;
