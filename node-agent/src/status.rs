@@ -43,6 +43,8 @@ impl StatusBoard {
             failed_starts: 0,
             failing: None,
             flaky: false,
+            warnings: Vec::new(),
+            unused_gpus: Vec::new(),
             last_error: None,
             usage: None,
             start: None,
@@ -51,6 +53,8 @@ impl StatusBoard {
         change(status);
         if status.pid != old_pid {
             status.usage = None;
+            status.warnings.clear();
+            status.unused_gpus.clear();
         }
         if !matches!(status.state, WorkerState::Starting | WorkerState::Replacing) {
             status.start = None;

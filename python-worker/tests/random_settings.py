@@ -38,6 +38,7 @@ OF_STAGES = {
     "max_replicas": [3, 8],
     "target_load": ["70%", "12.5%"],
     "max_concurrency": [2, 256],
+    "private_directory": FLAGS,
     **dict.fromkeys(["replicas", "attempts", "max_requests"], (1, 2, 3)),
     **dict.fromkeys(["memory", "gpu_memory", "max_memory"], SIZES),
     **dict.fromkeys(["timeout", "start_timeout"], TIMES),

@@ -1,5 +1,6 @@
 """Tests `TensorMixin` with real processes, and the ONNX worker."""
 
+import json
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -8,6 +9,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 from kit import Cluster, Sandbox, fetch
+from kit.onnx_file import FLOAT, STRING, write_onnx
 from tensor_bodies import HEADER, describe, pack, read
 from tensor_service import Caller, Ensemble, Outer, Plain, Scale
 
@@ -18,23 +20,7 @@ from mosec.workers import Onnx
 
 PATH = "/v2/models/m"
 ROUTE = {"route": PATH, "protocol": "open_inference", "max_batch_size": 4}
-# Types of elements in ONNX.
-FLOAT, STRING = 1, 8
 CUDA, CPU = "CUDAExecutionProvider", "CPUExecutionProvider"
-
-
-def write_onnx(path: Path, operator: str = "Neg", element: int = FLOAT, rows: int | bytes = b"n") -> str:
-    """Writes the Protobuf of a model that computes `y` from `x`. All numbers and lengths fit into one byte."""
-
-    def field(number: int, value: int | bytes) -> bytes:
-        return bytes([number << 3, value]) if isinstance(value, int) else bytes([number << 3 | 2, len(value)]) + value
-
-    shape = field(1, field(1 if isinstance(rows, int) else 2, rows)) + field(1, field(1, 2))
-    kind = field(2, field(1, field(1, element) + field(2, shape)))
-    node = field(1, b"x") * (2 if operator == "MatMul" else 1) + field(2, b"y") + field(4, operator.encode())
-    graph = field(1, node) + field(2, b"g") + field(11, field(1, b"x") + kind) + field(12, field(1, b"y") + kind)
-    path.write_bytes(field(1, 8) + field(7, graph) + field(8, field(2, 17)))
-    return str(path)
 
 
 def infer(send: Any, array: np.ndarray, **parameters: Any) -> dict[str, np.ndarray]:
@@ -201,3 +187,21 @@ def test_the_onnx_worker_warns_if_a_provider_fails_later(tmp_path: Path, log_rec
         assert worker.forward({"x": np.float32([[1, 2]])})["y"].tolist() == [[-1, -2]]
     (record,) = log_records
     assert "on the CPU, because AzureExecutionProvider has failed" in record.getMessage()
+
+
+def test_deploy_and_status_show_the_warnings_of_a_worker(tmp_path: Path) -> None:
+    write_onnx(tmp_path / "a.onnx", "RandomUniformLike")
+    stage = {"name": "s", "worker": "mosec.workers:Onnx", "args": {"file": "a.onnx"}, "max_batch_size": 4}
+    stage |= {"replicas": 2, "env": {"CUDA_VISIBLE_DEVICES": "0"}}
+    route = {"path": PATH, "protocol": "open_inference"}
+    (tmp_path / "pipeline.yaml").write_text(json.dumps({"pipeline": "m", "stages": [stage], "routes": [route]}))
+    with Cluster() as cluster:
+        cluster.up()
+        printed = cluster.run_mosectl("deploy", tmp_path).stderr
+        for text in (printed, cluster.mosectl("status")):
+            lines = [
+                line for line in text.splitlines() if line.startswith("warning: m ") and "stage s (replica 1" in line
+            ]
+            assert ["each request in its own call" in line for line in lines] == [True, False]
+            assert "runs its model on the CPU" in lines[1]
+        assert len(cluster.status()["pipelines"][0]["replicas"][1]["warnings"]) == 2

@@ -83,6 +83,8 @@ impl Agent {
             failed_starts: failure.map_or(0, |(count, _)| count),
             failing: None,
             flaky: false,
+            warnings: Vec::new(),
+            unused_gpus: Vec::new(),
             last_error: failure.map(|(_, error)| error.to_owned()),
             usage: None,
             start: None,

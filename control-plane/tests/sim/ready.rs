@@ -24,6 +24,8 @@ pub(crate) fn ready_workers(topology: &Topology) -> BTreeMap<NodeId, Vec<WorkerS
                     failed_starts: 0,
                     failing: None,
                     flaky: false,
+                    warnings: Vec::new(),
+                    unused_gpus: Vec::new(),
                     last_error: None,
                     usage: None,
                     start: None,

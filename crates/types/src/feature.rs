@@ -235,6 +235,12 @@ features! {
         format: 5,
         is_needed_by: |spec| spec.stages.iter().any(|stage| stage.affinity.is_some()),
     },
+    /// [`StageSpec::private_directory`].
+    PrivateDirectory = Declaration {
+        name: "private_directory",
+        format: 6,
+        is_needed_by: |spec| spec.stages.iter().any(|stage| stage.private_directory),
+    },
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.

@@ -9,12 +9,13 @@ use mosec_cli::options::file::PipelineFile;
 use mosec_cli::options::{Output, parse_timeout};
 use mosec_cli::terminal::print_to_stderr;
 use mosec_types::spec::PLAYGROUND_PATH;
-use mosec_types::{PipelineName, Revision};
+use mosec_types::{PipelineName, PipelineSpec, Revision};
 
 use crate::connect::{Cluster, Connection, connect_for_write, fetch_report};
 use crate::deploy::load::{SpecOptions, load_spec};
 use crate::deploy::lost_jobs::{self, Next};
 use crate::deploy::{bundle, follow, gateways, identical_revision, prepare, print_warnings, routes, weights};
+use crate::report::status::warnings;
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
@@ -69,6 +70,7 @@ pub(crate) async fn run(args: Args) -> Result {
     }
     let lost = lost_jobs::of_pipeline(&cluster, &spec.name, Next::Spec(&spec)).await;
     plan.warnings.extend(lost);
+    plan.warnings.extend(unused_gpus(&cluster, &spec).await);
     print_warnings(&plan.warnings);
     weights::upload(&cluster.client, &models, plan.max_bundle_bytes).await?;
     if let Some(packed) = packed {
@@ -84,7 +86,7 @@ pub(crate) async fn run(args: Args) -> Result {
         return follow_unchanged(&cluster, &spec.name, revision, &args).await;
     }
     let mut ending = follow::wait_until_serving(&cluster, &spec.name, revision, args.timeout).await?;
-    ending.report.warnings = plan.warnings;
+    ending.report.warnings.splice(..0, plan.warnings);
     let status = std::mem::take(&mut ending.status);
     // The plan may not know this problem, because gateways open their stores only when a route has jobs.
     if let Some(problem) = status.deployments.iter().find_map(|it| it.job_problem.as_ref())
@@ -109,6 +111,20 @@ pub(crate) async fn run(args: Args) -> Result {
     Ok(())
 }
 
+/// Returns the warnings about unused GPUs of the serving revision, because the new one has often served no request when
+/// the command ends.
+async fn unused_gpus(cluster: &Cluster, spec: &PipelineSpec) -> Vec<String> {
+    if spec.stages.iter().all(|stage| stage.needs.gpus == 0) {
+        return Vec::new();
+    }
+    // The next calls report an error.
+    let Ok(report) = fetch_report(cluster).await else {
+        return Vec::new();
+    };
+    let serving = report.serving(spec.name.as_str());
+    serving.map(warnings::of_unused_gpus).unwrap_or_default()
+}
+
 /// Reports a revision that `--if-changed` has found, and waits for it if it is still being rolled out.
 async fn follow_unchanged(cluster: &Cluster, name: &PipelineName, revision: Revision, args: &Args) -> Result {
     args.output
@@ -117,6 +133,7 @@ async fn follow_unchanged(cluster: &Cluster, name: &PipelineName, revision: Revi
         && let Some(found) = fetch_report(cluster).await?.revision(revision.0)
         && found.phase == "serving"
     {
+        print_warnings(&warnings::of_replicas(found));
         gateways::wait_until_applied(cluster).await;
         return Ok(());
     }

@@ -18,9 +18,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
 use crate::connect::{Cluster, OUTAGE_TIMEOUT, fetch_report};
-use crate::deploy::gateways;
 use crate::deploy::rollout_deadline::{RolloutDeadline, WaitDecision};
-use crate::report::status::{Report, RevisionReport, StageReport};
+use crate::deploy::{gateways, print_warnings};
+use crate::report::status::{Report, RevisionReport, StageReport, warnings};
 
 /// Interval between status requests. Short enough for a live display, and negligible load for the leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -52,7 +52,7 @@ pub(crate) struct EndingReport {
     reason: Option<String>,
     routes: Vec<String>,
     models: Vec<String>,
-    /// Warnings of the leader about the effects of a deployment.
+    /// Warnings of the leader about the effects of a deployment, and those of the replicas.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) warnings: Vec<String>,
 }
@@ -165,7 +165,9 @@ pub(crate) async fn wait_for_ending(
             return Err(Failure::interrupted(CTRL_C_EXIT_CODE));
         }
     };
-    let report = EndingReport::new(pipeline, revision, &outcome, &seen);
+    let mut report = EndingReport::new(pipeline, revision, &outcome, &seen);
+    report.warnings = outcome.warnings();
+    print_warnings(&report.warnings);
     let message = match outcome {
         Outcome::Serving(found) => {
             for warning in &found.gpu_warnings {
@@ -252,6 +254,19 @@ enum Outcome {
     /// The revision was deleted or replaced.
     Removed,
     InProgress(RevisionReport),
+}
+
+impl Outcome {
+    /// Returns the warnings of the revision's replicas.
+    fn warnings(&self) -> Vec<String> {
+        match self {
+            Self::Serving(found)
+            | Self::WaitingForPromotion(found)
+            | Self::WaitingForRequests(found)
+            | Self::InProgress(found) => warnings::of_replicas(found),
+            Self::Failed { .. } | Self::Removed => Vec::new(),
+        }
+    }
 }
 
 fn rollout_outcome(report: &Report, revision: Revision) -> Outcome {

@@ -35,6 +35,7 @@ use crate::cluster::leave::Departure;
 use crate::cluster::prepare::prepare_stages;
 use crate::cluster::registration::keep_registered;
 use crate::config::Config;
+use crate::gpus;
 use crate::host::claim::{DataDir, HostResources};
 use crate::host::memory_limit::prepare_memory_limits;
 use crate::logs::publish_logs;
@@ -157,6 +158,9 @@ impl Service {
             &code_dir,
             options.config.inherited_env.clone(),
             options.config.isolation.clone(),
+            std::env::var("CONDA_OVERRIDE_CUDA")
+                .ok()
+                .or_else(gpus::cuda_version),
             fetch_bundles_from(control.clone()),
         );
         let code =

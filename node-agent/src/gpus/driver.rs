@@ -5,14 +5,18 @@
 //! - Only the UUID identifies a GPU. Indices can change.
 //! - A search by UUID can fail if *any* GPU is lost, so this module only uses indices.
 //! - Most queries may be unsupported, and old drivers lack some functions.
+//! - The count includes devices that CUDA does not have, such as an NPU.
+//! - A process is listed while it has a context on the GPU. Compute and graphics contexts have separate lists.
 
 use std::time::Duration;
 
 use mosec_types::Gpu;
 use nvml_wrapper::enum_wrappers::device::{ComputeMode, TemperatureSensor};
 use nvml_wrapper::error::NvmlError;
+use nvml_wrapper::struct_wrappers::device::ProcessInfo;
 use nvml_wrapper::{Device, Nvml};
 
+use super::usage::{GpuProcesses, ProcessOwner};
 use crate::host;
 
 /// Interval at which the GPUs are read.
@@ -49,6 +53,8 @@ pub(super) enum Fault {
     Excluded,
     #[error("this process has no permission to use it")]
     Forbidden,
+    #[error("it is not a CUDA device")]
+    NotCuda,
     #[error("it is in MIG mode: declare its instances with --gpu")]
     Mig,
     #[error("its compute mode is Prohibited")]
@@ -100,6 +106,11 @@ pub(super) fn scan(nvml: &Nvml) -> Result<Vec<ListedGpu>, NvmlError> {
 /// Returns the model and memory of a GPU that can run workers, and sets its measurements.
 fn examine(device: &Device<'_>, reading: &mut GpuReading) -> Result<Gpu, Fault> {
     let model = optional(device.name())?.unwrap_or_else(|| "NVIDIA GPU".into());
+    // A Jetson also lacks most queries.
+    let is_jetson = model.contains("nvgpu");
+    if matches!(device.cuda_compute_capability(), Err(NvmlError::NotSupported)) && !is_jetson {
+        return Err(Fault::NotCuda);
+    }
     *reading = GpuReading {
         utilization: optional(device.utilization_rates())?.map(|rates| f64::from(rates.gpu) / 100.0),
         temperature_celsius: optional(device.temperature(TemperatureSensor::Gpu))?.map(f64::from),
@@ -127,6 +138,31 @@ fn examine(device: &Device<'_>, reading: &mut GpuReading) -> Result<Gpu, Fault> 
     Ok(Gpu { model, memory })
 }
 
+/// Returns the processes on the GPU at `index`. `None` if the driver does not list them, or if the index has changed.
+pub(super) fn read_processes(
+    nvml: &Nvml,
+    index: usize,
+    uuid: &str,
+    owner_of: impl Fn(u32) -> ProcessOwner,
+) -> Option<GpuProcesses> {
+    let device = nvml.device_by_index(index.try_into().ok()?).ok()?;
+    if device.uuid().ok()? != uuid {
+        return None;
+    }
+    let owners = |list: Vec<ProcessInfo>| Vec::from_iter(list.iter().map(|process| owner_of(process.pid)));
+    Some(GpuProcesses {
+        compute: owners(device.running_compute_processes().ok()?),
+        graphics: owners(device.running_graphics_processes().unwrap_or_default()),
+        used_bytes: device.memory_info().ok().map(|memory| memory.used),
+    })
+}
+
+/// Returns the latest version of CUDA that the driver supports, such as `12.8`.
+pub(super) fn cuda_version(nvml: &Nvml) -> Option<String> {
+    let number = nvml.sys_cuda_driver_version().ok()?;
+    Some(format!("{}.{}", number / 1000, number % 1000 / 10))
+}
+
 /// Returns the result of a query that a working GPU may be unable to answer.
 fn optional<T>(result: Result<T, NvmlError>) -> Result<Option<T>, Fault> {
     match result.map_err(Fault::from) {
@@ -137,8 +173,10 @@ fn optional<T>(result: Result<T, NvmlError>) -> Result<Option<T>, Fault> {
 
 /// Returns CUDA's number for the GPU at `index`, with `CUDA_DEVICE_ORDER=PCI_BUS_ID`.
 ///
-/// `None` if it may differ from the index, because CUDA leaves out GPUs that it cannot open, and counts differently with MIG.
+/// `None` if it is uncertain, because CUDA leaves out GPUs that it cannot open, and counts differently with MIG.
 pub(super) fn ordinal(found: &[ListedGpu], index: usize) -> Option<usize> {
     let has_mig = found.iter().any(|one| one.gpu == Err(Fault::Mig));
-    (!has_mig && found.iter().take(index).all(|one| one.gpu.is_ok())).then_some(index)
+    let earlier = found.iter().take(index);
+    let earlier = Vec::from_iter(earlier.filter(|one| one.gpu != Err(Fault::NotCuda)));
+    (!has_mig && earlier.iter().all(|one| one.gpu.is_ok())).then_some(earlier.len())
 }

@@ -1,7 +1,7 @@
 //! The GPUs of this node: which ones it may use, whether they work, and their names for workers (ADR 36).
 //!
-//! [`driver`] asks NVIDIA's library, at the start and then in the thread of [`monitor`]. [`visible`], [`health`] and
-//! [`naming`] make the decisions, and are pure.
+//! [`driver`] asks NVIDIA's library, at the start and then in the thread of [`monitor`]. [`visible`], [`health`],
+//! [`naming`] and [`usage`] make the decisions, and are pure.
 
 mod device_files;
 mod driver;
@@ -9,9 +9,11 @@ mod health;
 mod metrics;
 mod monitor;
 mod naming;
+mod usage;
 mod visible;
 
 use std::path::Path;
+use std::sync::LazyLock;
 
 use mosec_types::resources::{MAX_GPUS, UnusableGpu, VISIBLE_DEVICES};
 use mosec_types::{Capacity, Gpu, units};
@@ -24,7 +26,11 @@ pub(crate) use self::metrics::GpuMetrics;
 pub(crate) use self::monitor::start_monitor;
 pub use self::naming::worker_variables;
 pub(crate) use self::naming::{DEVICE_ORDER, devices_of_worker};
+pub(crate) use self::usage::ProcessOwner;
 use self::visible::VisibilityVariables;
+
+/// The driver's library for single questions. Its initialization can take seconds.
+static LIBRARY: LazyLock<Option<Nvml>> = LazyLock::new(|| Nvml::init().ok());
 
 /// A GPU of this host. Its position in the list of a node is its number, and does not change while the agent runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,7 +62,23 @@ impl Device {
 
     /// Returns whether the GPU belongs to this node, even if it does not work.
     fn is_own(&self) -> bool {
-        !matches!(self.gpu, Err(Fault::Excluded | Fault::Forbidden))
+        !matches!(self.gpu, Err(Fault::Excluded | Fault::Forbidden | Fault::NotCuda))
+    }
+
+    /// Returns whether CUDA and its libraries accept the `id`. The UUID of a Jetson lacks the prefix that they expect.
+    fn has_cuda_id(&self) -> bool {
+        self.index.is_none() || self.id.starts_with("GPU-")
+    }
+
+    /// Returns whether it is certain that a replica does not use this GPU now. Blocks.
+    pub(crate) fn is_unused_by_replica(&self, owner_of: impl Fn(u32) -> ProcessOwner) -> bool {
+        // The driver does not know declared GPUs, and lists no processes on a Jetson.
+        let Some(index) = self.index.filter(|_| self.has_cuda_id()) else {
+            return false;
+        };
+        let Some(nvml) = &*LIBRARY else { return false };
+        let processes = driver::read_processes(nvml, index, &self.id, owner_of);
+        processes.is_some_and(|processes| processes.exclude_replica(mosec_os::host::has_host_pids()))
     }
 }
 
@@ -82,6 +104,11 @@ pub fn detect_devices() -> Vec<Device> {
         }
     }
     devices
+}
+
+/// Returns the latest version of CUDA that the NVIDIA driver supports. `None` without a driver. Blocks.
+pub(crate) fn cuda_version() -> Option<String> {
+    driver::cuda_version(&Nvml::init().ok()?)
 }
 
 fn log_missing_driver(error: &NvmlError) {

@@ -34,13 +34,21 @@ pub fn worker_variables(
     let names = numbers
         .collect::<Option<Vec<_>>>()
         .filter(|_| wants_numbers && has_bus_order);
-    let names = names.unwrap_or_else(|| assigned.iter().map(|device| device.id.clone()).collect());
+    let names = names.unwrap_or_else(|| assigned.iter().map(|device| lasting_name(device)).collect());
     let mut variables = vec![(VISIBLE_DEVICES, names.join(","))];
     // The numbers of declared GPUs are in the order that the agent's environment selects.
     if has_bus_order && assigned.iter().all(|device| device.index.is_some()) {
         variables.push((DEVICE_ORDER, BUS_ORDER.into()));
     }
     variables
+}
+
+/// Returns the UUID of a GPU, or its number if CUDA does not accept the UUID.
+fn lasting_name(device: &Device) -> String {
+    match device.ordinal.or(device.index) {
+        Some(number) if !device.has_cuda_id() => number.to_string(),
+        _ => device.id.clone(),
+    }
 }
 
 /// Returns the GPUs that a worker may see. `numbers`: GPUs of its placement. `None` if it needs no limit.

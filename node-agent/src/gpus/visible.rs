@@ -51,7 +51,7 @@ pub(super) fn select(found: &[ListedGpu], limits: &VisibilityVariables) -> (Vec<
     let mut devices: Vec<_> = found.iter().enumerate().map(device).collect();
     let permitted: Vec<_> = (0..)
         .zip(found)
-        .filter(|(_, one)| one.gpu != Err(Fault::Forbidden))
+        .filter(|(_, one)| !matches!(one.gpu, Err(Fault::Forbidden | Fault::NotCuda)))
         .collect();
     let is_unapplied = |list: &&str| (1..permitted.len()).contains(&entries(list).len());
     let container = limits.container.as_deref().filter(is_unapplied);

@@ -5,6 +5,7 @@ pub(crate) mod claim;
 pub(crate) mod memory_guard;
 pub(crate) mod memory_limit;
 pub(crate) mod oom;
+pub(crate) mod shared_files;
 pub(crate) mod usage;
 
 use std::path::Path;

@@ -54,6 +54,9 @@ const CLASS_REMARK: &str = " (needs a newer `mosec` package in this Python inter
 const CALLS_REMARK: &str = " (`calls` needs a newer `mosec` package in this Python interpreter)";
 /// Precedes both for a stage with `preload`.
 const PRELOAD_REMARK: &str = " (`preload` needs a newer `mosec` package in this Python interpreter)";
+/// Precedes all of them for a stage with `private_directory`. For an engine, it takes the place of the program.
+const DIRECTORY_REMARK: &str =
+    " (`private_directory` needs a newer `mosec` package in this Python interpreter)";
 
 /// Configuration that a worker process receives.
 #[derive(Serialize)]
@@ -85,6 +88,8 @@ struct WorkerSpec<'a> {
     reports_loop_time: bool,
     /// Always true, for the same reason.
     reports_exceptions: bool,
+    /// Always true, for the same reason.
+    reports_warnings: bool,
     /// Permits the worker to switch between batches, which older agents cannot follow.
     open_limits: Option<OpenLimits>,
     /// Whether the forks of a template may get different GPUs. Only with `preload`.
@@ -103,6 +108,12 @@ pub(crate) fn worker_spec(
     let routes = &replica.pool.spec.routes;
     let index = replica.pool.stage.stage;
     let mut stage = StageSpec::clone(&replica.stage);
+    if stage.private_directory {
+        match &mut stage.engine {
+            Some(engine) => engine.command = format!("'{DIRECTORY_REMARK}' {}", engine.command),
+            None => stage.class += DIRECTORY_REMARK,
+        }
+    }
     if stage.preload {
         stage.class += PRELOAD_REMARK;
     }
@@ -130,6 +141,7 @@ pub(crate) fn worker_spec(
         max_request_bytes: replica.pool.spec.max_request_bytes,
         reports_loop_time: true,
         reports_exceptions: true,
+        reports_warnings: true,
         open_limits: OpenLimits::of(&replica.pool, replica.agent.config.arena.max_bytes),
         several_gpus: stage
             .preload
@@ -170,6 +182,8 @@ pub(crate) struct Process {
     guarded: Option<Arc<GuardedWorker>>,
     /// Directory that the process creates if it accepts connections. It also contains the temporary files of an engine.
     socket_dir: PathBuf,
+    /// Directory with the code, in which the process starts.
+    pub(super) source_dir: PathBuf,
     _metrics_socket: Option<MetricsSocket>,
     pub(super) is_killed_by_agent: bool,
     /// Hides its secrets.
@@ -315,6 +329,7 @@ impl Process {
             _memory_limit: memory_limit,
             guarded,
             socket_dir,
+            source_dir: PathBuf::from(&inputs.code.source.dir),
             _metrics_socket: metrics_socket,
             is_killed_by_agent: false,
             mask: inputs.secrets.mask.clone(),

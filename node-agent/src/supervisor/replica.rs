@@ -41,6 +41,14 @@ impl Replica {
         }
     }
 
+    /// Writes a warning to the logs of the agent and of the worker. `text` follows the word "replica".
+    pub(super) fn log_warning(&self, text: &str) {
+        let pipeline = &self.pool.spec.name;
+        let stage = self.pool.stage;
+        tracing::warn!(%pipeline, %stage, name = self.stage.name, replica = %self.id, "replica {text}");
+        self.add_message(text);
+    }
+
     pub(super) fn metric_labels(&self) -> ReplicaLabels {
         [
             ("pipeline", self.pool.spec.name.to_string()),

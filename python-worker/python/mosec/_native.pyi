@@ -59,6 +59,9 @@ class Channel:
     def report_exception(self, text: str) -> None:
         """Reports a server error, which the status shows if the replica keeps failing."""
 
+    def report_warning(self, text: str) -> None:
+        """Adds a warning to the status of the replica."""
+
     def report_ready(self) -> None:
         """Reports that the worker accepts batches."""
 

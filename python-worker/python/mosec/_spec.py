@@ -23,6 +23,7 @@ StageSpec = TypedDict(
         "delivery": str,
         "attempts": int,
         "preload": bool,
+        "private_directory": bool,
     },
     total=False,
 )
@@ -44,6 +45,7 @@ class WorkerSpec(TypedDict, total=False):
     paths: list[str]
     reports_loop_time: bool
     reports_exceptions: bool
+    reports_warnings: bool
     open_limits: dict[str, int] | None
     several_gpus: bool
     calls: dict[str, Any]

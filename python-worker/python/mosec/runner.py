@@ -11,7 +11,7 @@ import os
 import sys
 from pathlib import Path
 
-from mosec import _native, _old_names, _progress, _streams, context, log, server
+from mosec import _native, _old_names, _progress, _status, _streams, context, log, server
 from mosec._batching.batch_loop import BatchLoop
 from mosec._batching.forward import Forward
 from mosec._hints import exceptions, imports
@@ -33,6 +33,7 @@ from mosec.worker import Worker, has_tensors, is_async, is_default, splits, work
 _CLASS_REMARK = " (needs a newer `mosec` package in this Python interpreter)"
 _CALLS_REMARK = " (`calls` needs a newer `mosec` package in this Python interpreter)"
 _PRELOAD_REMARK = " (`preload` needs a newer `mosec` package in this Python interpreter)"
+_DIRECTORY_REMARK = " (`private_directory` needs a newer `mosec` package in this Python interpreter)"
 
 
 def main() -> int:
@@ -55,9 +56,18 @@ def main() -> int:
     if needs_socket and socket_dir and not os.access(parent := os.path.dirname(socket_dir), os.W_OK | os.X_OK):
         channel.report_failed_start(f"cannot create a socket in {parent}: set TMPDIR to a writable directory")
         return 1
-    if stage.get("engine") is not None:
+    if stage.get("private_directory"):
+        from mosec._process import private_directory
+
+        try:
+            spec["source"]["dir"] = private_directory.enter(Path(channel.create_socket_dir()))
+        except OSError as error:
+            channel.report_failed_start(f"cannot create the private directory: {error}: set TMPDIR to one with room")
+            return 1
+    if (engine := stage.get("engine")) is not None:
         from mosec._engines import engine_process
 
+        engine["command"] = engine["command"].removeprefix(f"'{_DIRECTORY_REMARK}' ")
         return engine_process.run(channel, spec)
     if not fork:
         _set_up_interpreter(stage)
@@ -69,6 +79,8 @@ def main() -> int:
     context._paths = spec.get("paths", ())
     if spec.get("reports_exceptions"):
         last_error.send = channel.report_exception
+    if spec.get("reports_warnings"):
+        _status.send = channel.report_warning
     if spec.get("has_jobs"):
         _progress.send = channel.report_progress
     pid = os.getpid()
@@ -167,8 +179,10 @@ def _load_user_code(spec: WorkerSpec) -> type[Worker]:
     launch.become_child(spec["replica"], state.get("start_method"))
     with default_threads(spec.get("threads")):
         source.run_in_worker(code, state, stage["module"])
-        class_name = stage["class"].removesuffix(_CLASS_REMARK).removesuffix(_CALLS_REMARK)
-        worker_class = source.load_worker_class(stage["module"], class_name.removesuffix(_PRELOAD_REMARK))
+        class_name = stage["class"]
+        for remark in (_CLASS_REMARK, _CALLS_REMARK, _PRELOAD_REMARK, _DIRECTORY_REMARK):
+            class_name = class_name.removesuffix(remark)
+        worker_class = source.load_worker_class(stage["module"], class_name)
     # A codec of the user may use cloudpickle, and the next stage must get its own classes, not copies.
     if "__mp_main__" in sys.modules and is_default(worker_class.serialize_ipc):
         script_by_value.register()

@@ -74,6 +74,7 @@ class Runtime:
     max_wait: str | None = None
     preload: bool | None = None
     affinity: str | None = None
+    private_directory: bool | None = None
 
     def __post_init__(self) -> None:
         self.max_wait_time = from_text("maximum wait time", self.max_wait_time, duration)

@@ -131,6 +131,7 @@ class Server:
         affinity: str | None = None,
         jobs: bool | Jobs = False,
         protocol: str | None = None,
+        private_directory: bool | None = None,
     ) -> Runtime:
         """Appends a stage to each route, and returns it.
 
@@ -154,7 +155,8 @@ class Server:
         `model_files`: repositories on the Hugging Face Hub that a cluster pins and downloads, as in a manifest.
         `preload`: import the module once and fork the processes from there, so that later starts are fast.
         `affinity`: in a first stage, sends requests with the same "header:NAME", "cookie:NAME" or "model" to the same
-        process, so that it can keep their model loaded.
+        process, so that it can keep their model loaded. `private_directory`: each process runs in its own copy of the
+        service's directory, so that it can use files with fixed names.
 
         `models`: values of a request's field `model` that select the route. Stages
         with the same path and the same models form one route.
@@ -221,6 +223,7 @@ class Server:
         max_requests: int = 0,
         max_memory: int | str = 0,
         jobs: bool | Jobs = False,
+        private_directory: bool | None = None,
     ) -> Engine:
         """Serves each route and all paths below it with an HTTP server such as vLLM or an ASGI app. Returns the stage.
 

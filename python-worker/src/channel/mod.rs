@@ -42,6 +42,7 @@ pub(crate) struct Channel {
     /// Whether Python gets payloads as views.
     views_enabled: AtomicBool,
     socket_dir: Option<OsString>,
+    has_created_socket_dir: AtomicBool,
 }
 
 /// A batch for Python: its id, and the flags and payload of each item.
@@ -67,17 +68,21 @@ impl Channel {
                 send_lock: Mutex::default(),
                 views_enabled: AtomicBool::new(false),
                 socket_dir: std::env::var_os(SOCKET_DIR_VARIABLE),
+                has_created_socket_dir: AtomicBool::new(false),
             },
             spec,
         ))
     }
 
-    /// Creates the directory for the sockets of this process, and returns its path. The node agent deletes it when the
-    /// process has ended.
+    /// Returns the directory for the sockets of this process, which the first call creates. The node agent deletes it
+    /// when the process has ended.
     fn create_socket_dir(&self) -> PyResult<OsString> {
         let missing = || PyRuntimeError::new_err(format!("the node agent has not set {SOCKET_DIR_VARIABLE}"));
         let dir = self.socket_dir.clone().ok_or_else(missing)?;
-        DirBuilder::new().mode(0o700).create(&dir)?;
+        if !self.has_created_socket_dir.load(Ordering::Relaxed) {
+            DirBuilder::new().mode(0o700).create(&dir)?;
+            self.has_created_socket_dir.store(true, Ordering::Relaxed);
+        }
         Ok(dir)
     }
 
@@ -109,6 +114,13 @@ impl Channel {
         let text = crate::secrets::mask_text(text);
         // This only fails if the agent has ended.
         let _ = py.detach(|| self.inner.report_exception(&text));
+    }
+
+    /// Adds a warning to the status. Only allowed if the specification has `reports_warnings`.
+    fn report_warning(&self, py: Python<'_>, text: &str) {
+        let text = crate::secrets::mask_text(text);
+        // This only fails if the agent has ended.
+        let _ = py.detach(|| self.inner.report_warning(&text));
     }
 
     /// Reports that the worker accepts batches.

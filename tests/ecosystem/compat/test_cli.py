@@ -62,7 +62,7 @@ KEYWORD_PARAMETERS += ["delivery=None", "max_wait=None", "preload=None", "affini
         *(
             Difference(f"api / parameters / {name}", ANY, lambda names, new=new: names[-len(new) :] == new, ADDITIONAL)
             for name, new in {
-                "Runtime.__init__": [*ADDITIONAL_PARAMETERS, *KEYWORD_PARAMETERS],
+                "Runtime.__init__": [*ADDITIONAL_PARAMETERS, *KEYWORD_PARAMETERS, "private_directory=None"],
                 "Server.append_worker": [
                     *ADDITIONAL_PARAMETERS,
                     "methods=None",
@@ -71,6 +71,7 @@ KEYWORD_PARAMETERS += ["delivery=None", "max_wait=None", "preload=None", "affini
                     *KEYWORD_PARAMETERS,
                     "jobs=False",
                     "protocol=None",
+                    "private_directory=None",
                 ],
                 "Server.register_runtime": ["methods=None", "public=()", "jobs=()"],
             }.items()

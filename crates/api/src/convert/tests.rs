@@ -76,7 +76,7 @@ prop_compose! {
         (max_wait, timeout) in (millis(), millis()),
         (env, node_selector, secrets) in (vec(map(), 0..3), map(), vec(("[A-Z]{1,4}", "[a-z]{1,4}", any::<bool>()), 0..3)),
         delivery in prop_oneof![Just(Delivery::Retry), Just(Delivery::AtMostOnce)],
-        (streaming, preload, model_files) in (any::<bool>(), any::<bool>(), vec(model_files(), 0..3)),
+        (streaming, preload, private_directory, model_files) in (any::<bool>(), any::<bool>(), any::<bool>(), vec(model_files(), 0..3)),
         batching in prop_oneof![Just(Batching::Window), Just(Batching::Adaptive)],
         request_headers in vec("[a-z-]{1,8}", 0..3),
         (gpus, gpu_memory, cpus, memory) in any::<(u32, u64, u32, u64)>(),
@@ -87,7 +87,7 @@ prop_compose! {
     ) -> StageSpec {
         let secret = |(variable, name, as_file): (_, String, _)| (variable, mosec_types::spec::SecretUse { name: name.parse().unwrap(), as_file });
         let secrets = secrets.into_iter().map(secret).collect();
-        StageSpec { affinity: affinity.map(|text| text.try_into().unwrap()), calls: calls.into_iter().collect(), max_replicas, target_load, name, module, class, replicas, max_batch_size, max_wait, timeout, env, node_selector, delivery, attempts, mime, streaming, batching, request_headers, needs: ResourceRequirements { gpus, gpu_memory, cpus, memory }, spread, anti_affinity, max_requests, max_memory, engine, max_concurrency, args, start_timeout, secrets, model_files, preload }
+        StageSpec { affinity: affinity.map(|text| text.try_into().unwrap()), calls: calls.into_iter().collect(), max_replicas, target_load, name, module, class, replicas, max_batch_size, max_wait, timeout, env, node_selector, delivery, attempts, mime, streaming, batching, request_headers, needs: ResourceRequirements { gpus, gpu_memory, cpus, memory }, spread, anti_affinity, max_requests, max_memory, engine, max_concurrency, args, start_timeout, secrets, model_files, preload, private_directory }
     }
 }
 
@@ -208,13 +208,14 @@ prop_compose! {
         ],
         (pid, failing, flaky) in any::<(Option<u32>, Option<u32>, bool)>(),
         last_error in option::of(".{0,30}"),
+        (warnings, unused_gpus) in (vec(".{0,30}", 0..2), vec(any::<u32>(), 0..3)),
         usage in any::<Option<(u64, u32)>>(),
         start in option::of((proptest::sample::select(&StartPhase::ALL[..]), millis(), ".{0,20}")),
     ) -> WorkerStatus {
         let start = start.map(|(phase, elapsed, last_line)| StartProgress { phase, elapsed, last_line });
         let stage = StageKey { revision: Revision(revision), stage: StageIndex(stage) };
         let usage = usage.map(|(memory_bytes, cpu_percent)| WorkerUsage { memory_bytes, cpu_percent });
-        WorkerStatus { stage, replica: ReplicaId(replica), state, pid, restarts, failed_starts, failing, flaky, last_error, usage, start }
+        WorkerStatus { stage, replica: ReplicaId(replica), state, pid, restarts, failed_starts, failing, flaky, last_error, usage, start, warnings, unused_gpus }
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mosec_types::resources::MAX_GPUS;
 use mosec_types::units::to_millis;
 use mosec_types::worker::{TemplateStatus, trim_error};
 use mosec_types::{
@@ -31,6 +32,8 @@ impl From<&WorkerStatus> for proto::WorkerStatus {
             failed_starts: worker.failed_starts,
             failing: worker.failing,
             flaky: worker.flaky,
+            warnings: worker.warnings.clone(),
+            unused_gpus: worker.unused_gpus.clone(),
             last_error: worker.last_error.as_deref().map(trim_error),
             usage: worker.usage.map(|usage| proto::WorkerUsage {
                 memory_bytes: usage.memory_bytes,
@@ -59,7 +62,7 @@ impl TryFrom<proto::WorkerStatus> for WorkerStatus {
             Ok(proto::WorkerState::Unspecified) => return Err(ConvertError::missing("state")),
             Err(_) => return Err(ConvertError::unknown("state", message.state)),
         };
-        Ok(Self {
+        let mut status = Self {
             stage: StageKey {
                 revision: Revision(message.revision),
                 stage: to_stage_index("stage", message.stage)?,
@@ -77,7 +80,13 @@ impl TryFrom<proto::WorkerStatus> for WorkerStatus {
                 cpu_percent: usage.cpu_percent,
             }),
             start: message.start.and_then(start_progress),
-        })
+            warnings: Vec::new(),
+            unused_gpus: message.unused_gpus.into_iter().take(MAX_GPUS).collect(),
+        };
+        for warning in &message.warnings {
+            status.add_warning(warning);
+        }
+        Ok(status)
     }
 }
 

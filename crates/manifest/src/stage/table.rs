@@ -267,6 +267,13 @@ pub fn limits() -> Vec<Setting> {
                  there. The `env` of the replicas may differ only in `CUDA_VISIBLE_DEVICES`.",
             )
             .read(|stage, is_on| stage.preload = is_on),
+        Key::flag("private_directory")
+            .with("default", false)
+            .help(
+                "Whether each process runs in its own copy of the source directory and has its own \
+                 `TMPDIR`, so that replicas can use files with fixed names.",
+            )
+            .read(|stage, is_on| stage.private_directory = is_on),
         Key::text("affinity")
             .with("pattern", any_case("^(prompt|model|(header|cookie):[^ ]+)$"))
             .help(

@@ -61,6 +61,7 @@ fn defaults_are_those_of_mosec() {
         max_memory: None,
         start_timeout: None,
         preload: false,
+        private_directory: false,
         affinity: None,
         max_replicas: None,
         target_load: None,

@@ -14,10 +14,35 @@ use libc::c_int;
 use rustix::fs::{CWD, CloneFlags};
 use rustix::process::{Pid, getpid};
 
-use super::values::{Access, OwnUsage, Process, TICKS_PER_SECOND, Usage};
+use super::values::{Access, FileEvent, OwnUsage, Process, TICKS_PER_SECOND, Usage};
 
 /// All process ids are lower.
 const MAX_PIDS: usize = 100_000;
+
+/// Has no values, because macOS does not report when a file is read.
+pub enum DirectoryWatch {}
+
+impl DirectoryWatch {
+    pub fn open() -> io::Result<Self> {
+        Err(Unsupported.into())
+    }
+
+    pub fn add(&self, _directory: &Path) -> io::Result<i32> {
+        match *self {}
+    }
+
+    pub fn remove(&self, _directory: i32) {
+        match *self {}
+    }
+
+    pub fn wait(&self, _other: BorrowedFd<'_>) -> io::Result<()> {
+        match *self {}
+    }
+
+    pub fn read(&self) -> Vec<FileEvent> {
+        match *self {}
+    }
+}
 
 pub fn pids() -> Vec<Pid> {
     let mut ids: Vec<c_int> = vec![0; MAX_PIDS];

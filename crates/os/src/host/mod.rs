@@ -1,4 +1,4 @@
-//! The processes, files and resources of this host. `macos` has the same public items as the three modules for Linux.
+//! The processes, files and resources of this host. `macos` has the same public items as the modules for Linux.
 
 #[cfg(target_os = "linux")]
 mod confine;
@@ -10,19 +10,24 @@ mod macos;
 #[cfg(target_os = "linux")]
 mod ruleset;
 mod values;
+#[cfg(target_os = "linux")]
+mod watch;
 
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 
 use mosec_types::NodeId;
+use rustix::process::Pid;
 
 pub use self::idle::IdleMeter;
 #[cfg(target_os = "macos")]
 pub use self::macos::*;
-pub use self::values::{Access, OwnUsage, Process, TICKS_PER_SECOND, Usage, bytes_after};
+pub use self::values::{
+    Access, FileAction, FileEvent, OwnUsage, Process, TICKS_PER_SECOND, Usage, bytes_after,
+};
 #[cfg(target_os = "linux")]
-pub use self::{confine::*, linux::*, ruleset::*};
+pub use self::{confine::*, linux::*, ruleset::*, watch::*};
 use crate::portable::is_portable;
 
 /// Returns the name of this host.
@@ -54,6 +59,22 @@ pub fn read_proc(name: &str) -> io::Result<String> {
         return Err(io::ErrorKind::Unsupported.into());
     }
     Ok(String::from_utf8_lossy(&std::fs::read(format!("/proc/{name}"))?).into_owned())
+}
+
+/// Returns whether this process sees the process IDs that the kernel and its drivers use. False in most containers.
+pub fn has_host_pids() -> bool {
+    /// Linux gives its first namespace a fixed number.
+    const INITIAL_NAMESPACE: &str = "pid:[4026531836]";
+    std::fs::read_link("/proc/self/ns/pid").is_ok_and(|name| name.as_os_str() == INITIAL_NAMESPACE)
+}
+
+/// Returns how many bytes a process and its ended children have written to files on disks. `None` if this is unknown.
+pub fn written_bytes(pid: Pid) -> Option<u64> {
+    let counters = read_proc(&format!("{}/io", pid.as_raw_pid())).ok()?;
+    let value = counters
+        .lines()
+        .find_map(|line| line.strip_prefix("write_bytes: "))?;
+    value.parse().ok()
 }
 
 /// Returns a path that leads to an open file, for a feature that only Linux has.
@@ -93,7 +114,7 @@ mod tests {
     use std::os::unix::process::CommandExt as _;
     use std::process::{Command, Stdio};
 
-    use rustix::process::{Pid, WaitId, WaitIdOptions, getpid, waitid};
+    use rustix::process::{WaitId, WaitIdOptions, getpid, waitid};
 
     use super::*;
 

@@ -2,6 +2,25 @@
 
 use rustix::process::Pid;
 
+/// An event in a directory that a `DirectoryWatch` has the number `directory` for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FileEvent {
+    pub directory: i32,
+    pub name: std::ffi::OsString,
+    pub action: FileAction,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FileAction {
+    Modified,
+    ClosedAfterWriting,
+    ClosedAfterReading,
+    /// The entry is a new directory.
+    DirectoryCreated,
+    /// The watched directory itself was deleted or removed from the watch. The event has no name.
+    WatchEnded,
+}
+
 /// Unit of processor times, which is the same on all supported systems.
 pub const TICKS_PER_SECOND: u64 = 100;
 

@@ -69,6 +69,9 @@ def install(request: dict[str, Any], target: dict[str, Any]) -> dict[str, Any]:
     work = path / "work"
     work.mkdir(mode=0o700)
     if lines := request["conda"]:
+        if version := target.get("cuda_version"):
+            # micromamba would take the version of an installed toolkit, or need `nvidia-smi` on the `PATH`.
+            os.environ["CONDA_OVERRIDE_CUDA"] = version
         # micromamba must create the directory itself, but the sandbox needs one that exists.
         create(path / "conda", lines, read_lock(lines, inputs), work, cache)
         os.environ.update(activation_variables(path / "conda"))

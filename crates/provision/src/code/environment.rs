@@ -81,6 +81,8 @@ pub(super) struct Recipe {
     /// The interpreter that runs the installer.
     pub(super) installer: String,
     pub(super) requirements: Requirements,
+    /// The version of CUDA for which conda's solver selects builds.
+    pub(super) cuda_version: Option<String>,
     /// Variables of the service for builds.
     pub(super) variables: BTreeMap<String, String>,
     /// The secrets that the installer needs.
@@ -137,6 +139,7 @@ impl Recipe {
             python: Some(&*self.base.executable).filter(|base| *base != self.installer),
             sites: &self.base.sites,
             cache,
+            cuda_version: self.cuda_version.as_deref(),
             variables: &self.variables,
             secrets,
         };

@@ -63,6 +63,8 @@ pub(super) struct Target<'a> {
     pub(super) sites: &'a [String],
     /// Directory for downloads and built wheels. If `None`, the installer uses no cache.
     pub(super) cache: Option<&'a Path>,
+    /// The version of CUDA for which conda's solver selects builds.
+    pub(super) cuda_version: Option<&'a str>,
     /// Variables of the service for builds.
     pub(super) variables: &'a BTreeMap<String, String>,
     #[serde(serialize_with = "names_and_dir")]

@@ -139,6 +139,8 @@ struct Inner {
     /// Variables that installers inherit from this process.
     inherited_env: InheritedEnv,
     isolation: Option<Isolation>,
+    /// The latest version of CUDA that the driver of this node supports.
+    cuda_version: Option<String>,
     fetch: FetchBundle,
     bundles: Cache,
     /// The pipelines that use the directories of release 0.3.0.
@@ -157,6 +159,7 @@ impl CodeStore {
         dir: &Path,
         inherited_env: InheritedEnv,
         isolation: Option<Isolation>,
+        cuda_version: Option<String>,
         fetch: FetchBundle,
     ) -> io::Result<Self> {
         // Workers have other working directories.
@@ -164,6 +167,7 @@ impl CodeStore {
         let inner = Inner {
             inherited_env,
             isolation,
+            cuda_version,
             fetch,
             bundles: Cache::open(dir.join("bundles"), BUNDLE_LIMITS)?,
             environments: Cache::open(dir.join("environments"), ENVIRONMENT_LIMITS)?,
@@ -271,7 +275,9 @@ impl CodeStore {
             let inspected = requirements.inspect_with(&launcher, &installer).await;
             inputs = inspected.map_err(CodeError::RequirementFiles)?;
         }
+        let uses_solver = !spec.source.conda.is_empty() && spec.source.conda_file().is_none();
         let recipe = Recipe {
+            cuda_version: self.0.cuda_version.clone().filter(|_| uses_solver),
             base,
             installer,
             requirements,
@@ -333,6 +339,12 @@ impl CodeStore {
         parts.extend(inputs.has_directory.then(|| requirements.dir.clone()));
         // Only a pipeline with the same credentials may get private packages.
         parts.extend(recipe.secrets.fingerprint());
+        parts.extend(
+            recipe
+                .cuda_version
+                .iter()
+                .map(|version| format!("__cuda={version}")),
+        );
         let name = self.entry(recipe.name(&parts));
         parts.push(recipe.variables_id());
         let name_with_variables = self.entry(recipe.name(&parts));

@@ -49,7 +49,7 @@ fn failing_fetch() -> FetchBundle {
 }
 
 fn open(dir: &Path, fetch: FetchBundle) -> CodeStore {
-    CodeStore::open(dir, InheritedEnv::Listed(Vec::new()), None, fetch).unwrap()
+    CodeStore::open(dir, InheritedEnv::Listed(Vec::new()), None, None, fetch).unwrap()
 }
 
 fn pipeline() -> PipelineName {

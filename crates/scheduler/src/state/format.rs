@@ -11,7 +11,7 @@
 //! a record therefore reports an error instead of guessing, and never continues with a different state.
 //!
 //! Formats 1 to 5 are released, and a test compares them with the records of the releases. Additions go into format 6.
-//! The first one defines its constant and raises [`Formats::BUILD`]. For each addition:
+//! For each addition:
 //! 1. List the new fields with their format in `stored_fields.txt`. A test prints the missing lines.
 //! 2. Return the format for the new command or field in `Command::format`. A setting of a pipeline gets a [`Feature`]
 //!    with this format instead. Pipelines that use it then list it in `required_features`.
@@ -68,6 +68,8 @@ pub const FOURTH: Format = Format(4);
 /// files, `jobs_of` of keys, and changes of jobs in the audit trail.
 /// Engines get `sessions` and the route `/`, and workers get `affinity` and WebSockets.
 pub const FIFTH: Format = Format(5);
+/// The sixth format. Stages get `private_directory`.
+pub const SIXTH: Format = Format(6);
 
 impl Default for Format {
     fn default() -> Self {
@@ -100,7 +102,7 @@ impl Formats {
     /// The formats that this build supports.
     pub const BUILD: Self = Self {
         min: FIRST,
-        max: FIFTH,
+        max: SIXTH,
     };
 
     /// Checks whether this build supports a state with the format `current`.

@@ -86,6 +86,10 @@ pub(crate) enum WorkerMessage {
     Exception {
         text: String,
     },
+    /// Only sent if the specification asks for it.
+    Warning {
+        text: String,
+    },
     Ready,
     /// The process is an engine that accepts connections at `address`.
     EngineReady {

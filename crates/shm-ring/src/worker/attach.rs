@@ -156,6 +156,12 @@ impl WorkerChannel {
         self.shared.control.send(&WorkerMessage::Exception { text }, &[])
     }
 
+    /// Sends a [`WorkerEvent::Warning`](crate::WorkerEvent::Warning) with the first 1,000 characters of `text`.
+    pub fn report_warning(&self, text: &str) -> Result<(), ControlError> {
+        let text = text.chars().take(1000).collect();
+        self.shared.control.send(&WorkerMessage::Warning { text }, &[])
+    }
+
     /// Reports the finished share of the job whose request has this id.
     pub fn report_progress(&self, request: u64, thousandths: u16) -> Result<(), ControlError> {
         self.shared

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ReplicaId, StageKey};
-use crate::text::last_bytes;
+use crate::text::{first_bytes, last_bytes};
 
 /// State of a worker process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -49,6 +49,10 @@ impl WorkerState {
 /// Maximum length of an error text in a worker's status. The beginning of longer texts is removed, because the
 /// most useful part of a traceback, the exception, is at its end.
 pub const MAX_ERROR_BYTES: usize = 16 * 1024;
+
+/// Maximum number of warnings in a worker's status, and maximum length of each. All heartbeats contain them.
+const MAX_WARNINGS: usize = 8;
+const MAX_WARNING_BYTES: usize = 1000;
 
 /// Resources used by a worker and its child processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -130,9 +134,23 @@ pub struct WorkerStatus {
     /// `None` unless the replica is starting.
     #[serde(default)]
     pub start: Option<StartProgress>,
+    /// Faults of the current process that its responses do not show. Only [`WorkerStatus::add_warning`] adds one.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+    /// Numbers of the reserved GPUs that the current process has not used, although it has served requests.
+    #[serde(default)]
+    pub unused_gpus: Vec<u32>,
 }
 
 impl WorkerStatus {
+    /// Adds a warning, unless the status already has it or has too many.
+    pub fn add_warning(&mut self, text: &str) {
+        let text = first_bytes(text, MAX_WARNING_BYTES).to_owned();
+        if self.warnings.len() < MAX_WARNINGS && !self.warnings.contains(&text) {
+            self.warnings.push(text);
+        }
+    }
+
     /// Returns whether this status equals `other`, except for `usage` and `start`, which change constantly.
     pub fn equals_except_usage(&self, other: &Self) -> bool {
         let Self {
@@ -147,9 +165,11 @@ impl WorkerStatus {
             last_error,
             usage: _,
             start: _,
+            warnings,
+            unused_gpus,
         } = self;
         (stage, replica, state, pid) == (&other.stage, &other.replica, &other.state, &other.pid)
-            && *flaky == other.flaky
+            && (flaky, warnings, unused_gpus) == (&other.flaky, &other.warnings, &other.unused_gpus)
             && (restarts, failed_starts, failing, last_error)
                 == (
                     &other.restarts,
@@ -158,6 +178,17 @@ impl WorkerStatus {
                     &other.last_error,
                 )
     }
+}
+
+/// Returns the warning for [`WorkerStatus::unused_gpus`]. Like all warnings, it follows the name of a replica.
+pub fn describe_unused_gpus(numbers: &[u32]) -> String {
+    let numbers = Vec::from_iter(numbers.iter().map(u32::to_string));
+    let noun = if numbers.len() == 1 { "GPU" } else { "GPUs" };
+    format!(
+        "has served requests without using its reserved {noun} {}: check that the model is moved to CUDA, and that \
+         its packages are built for CUDA, or lower `gpus`",
+        numbers.join(", ")
+    )
 }
 
 /// Removes the beginning of `text` if it is longer than [`MAX_ERROR_BYTES`].

@@ -129,6 +129,9 @@ pub struct StageSpec {
     /// The part of a request that selects its worker. An engine has its own setting.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub affinity: Option<super::engine::Affinity>,
+    /// Whether each process runs in its own copy of the source directory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub private_directory: bool,
 }
 
 /// Rule for sending a batch that is not full.
@@ -213,6 +216,7 @@ impl StageSpec {
             model_files: Vec::new(),
             calls: BTreeMap::new(),
             preload: false,
+            private_directory: false,
             affinity: None,
         }
     }

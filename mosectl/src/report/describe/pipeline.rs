@@ -14,6 +14,7 @@ use crate::report::history::{self, DeploymentReport};
 use crate::report::status::jobs::append_jobs;
 use crate::report::status::load_table::append_load;
 use crate::report::status::templates::template_table;
+use crate::report::status::warnings::append_warnings;
 use crate::report::status::{Report, RevisionReport, UnreachableReport, table};
 use crate::report::{Watchable, rollout};
 
@@ -122,6 +123,7 @@ impl PipelineDescription {
         }
         for revision in &self.revisions {
             table::append_failed_starts(&mut text, revision);
+            append_warnings(&mut text, revision);
         }
         if !self.history.is_empty() {
             let _ = write!(text, "\n{}", history::render(&self.history));

@@ -11,6 +11,7 @@ pub(crate) mod scaling;
 mod start;
 pub(crate) mod table;
 pub(crate) mod templates;
+pub(crate) mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -268,6 +269,10 @@ pub(crate) struct ReplicaReport {
     pub(crate) failing: bool,
     /// Whether it fails far more of its requests than the other replicas.
     pub(crate) flaky: bool,
+    /// Faults of its process that its responses do not show.
+    pub(crate) warnings: Vec<String>,
+    /// Those of `gpus` that it has not used, although it has served requests.
+    pub(crate) unused_gpus: Vec<u32>,
     pub(crate) last_error: Option<String>,
     /// Null unless it is starting.
     pub(crate) start: Option<StartReport>,
@@ -775,6 +780,10 @@ fn replica_report(deployment: &Deployment, placement: &Placement, nodes: &[Repor
         failed_starts: worker.map_or(0, |worker| worker.failed_starts),
         failing: is_up && worker.is_some_and(|worker| worker.failing.is_some()),
         flaky: is_up && worker.is_some_and(|worker| worker.flaky),
+        warnings: worker.map(|worker| worker.warnings.clone()).unwrap_or_default(),
+        unused_gpus: worker
+            .map(|worker| worker.unused_gpus.clone())
+            .unwrap_or_default(),
         last_error: worker.and_then(|worker| worker.last_error.clone()),
         start: worker
             .and_then(|worker| worker.start.as_ref())

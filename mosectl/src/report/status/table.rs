@@ -13,6 +13,7 @@ use mosec_types::topology::Activity;
 use super::jobs::append_jobs;
 use super::load_table::append_load;
 use super::templates::template_table;
+use super::warnings::append_warnings;
 use super::{Report, RevisionReport, scaling};
 use crate::report::former_history;
 use crate::report::status::node_list::{append_node_problems, describe_health};
@@ -285,6 +286,7 @@ fn append_details(text: &mut String, revision: &RevisionReport) {
     }
     append_downloads(text, revision);
     append_failed_starts(text, revision);
+    append_warnings(text, revision);
 }
 
 /// Appends the progress of model files, once for the replicas of a stage on a node.

@@ -43,6 +43,8 @@ fn worker(revision: u64, stage: u16, replica: u32, state: WorkerState) -> Worker
         failed_starts: 0,
         failing: None,
         flaky: false,
+        warnings: Vec::new(),
+        unused_gpus: Vec::new(),
         last_error: None,
         usage: None,
         start: None,

@@ -93,7 +93,10 @@ impl Run<'_> {
         let report = events.find(|event| {
             !matches!(
                 event,
-                WorkerEvent::Progress { .. } | WorkerEvent::LoopTime { .. } | WorkerEvent::Exception { .. }
+                WorkerEvent::Progress { .. }
+                    | WorkerEvent::LoopTime { .. }
+                    | WorkerEvent::Exception { .. }
+                    | WorkerEvent::Warning { .. }
             )
         });
         if let Some(WorkerEvent::Failed { traceback }) = report {

@@ -3,7 +3,9 @@
 mod clean_up;
 mod ejection;
 mod service;
+mod shared_files;
 mod start;
+mod unused_gpus;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -155,6 +157,12 @@ impl<'a> Run<'a> {
             }
             Ok(WorkerEvent::Exception { text }) => {
                 self.record_exception(text);
+                Ok(())
+            }
+            // The worker has logged it.
+            Ok(WorkerEvent::Warning { text }) => {
+                let text = self.process.mask.text(text);
+                replica.update(|status| status.add_warning(&text));
                 Ok(())
             }
             Ok(_) => Ok(()),

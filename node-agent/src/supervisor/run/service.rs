@@ -30,6 +30,7 @@ impl Run<'_> {
         let replica = self.replica;
         let worker = self.worker.clone();
         let ready_at = Instant::now();
+        let _file_watch = self.watch_files();
         let hung = replica.wait_until_hung(&worker);
         let refused = async {
             worker.refused.cancelled().await;

@@ -74,6 +74,7 @@ impl Run<'_> {
                 () = self.shutdown.stop.cancelled() => return Err(self.abort_start().await),
             }
         }
+        self.watch_gpus(phase == StartPhase::WarmingUp).await;
         self.add_to_pool();
         Ok(())
     }

@@ -67,6 +67,7 @@ class Engine:
     attempts: int | None
     max_requests: int
     max_memory: int | str
+    private_directory: bool | None
 
     def __post_init__(self) -> None:
         # Programs may compare the texts of these errors. New settings need no check here (ADR 62).

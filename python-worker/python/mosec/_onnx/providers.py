@@ -6,7 +6,7 @@ from typing import Any
 
 import onnxruntime
 
-from mosec.log import internal_logger
+from mosec import _status
 
 _CPU, _CUDA = "CPUExecutionProvider", "CUDAExecutionProvider"
 _NEED_CUDA = {_CUDA, "TensorrtExecutionProvider"}
@@ -40,7 +40,7 @@ class Providers:
         if self._is_default and hides_gpus:
             return
         if missing:
-            fix = "the messages of ONNX Runtime above have the cause"
+            fix = "the messages of ONNX Runtime in the log have the cause"
             if hides_gpus:
                 fix = "the stage has no GPU, so set `gpus`"
             elif _CUDA in missing:
@@ -59,4 +59,4 @@ class Providers:
 
     def _warn(self, cause: str) -> None:
         place = "the CPU" if self._in_use[0] == _CPU else self._in_use[0]
-        internal_logger().warning("%s runs its model on %s, because %s", self._label, place, cause)
+        _status.warn(self._label, f"runs its model on {place}, because {cause}")

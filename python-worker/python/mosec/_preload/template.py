@@ -44,6 +44,8 @@ def run(load: Callable[[WorkerSpec], type[Worker]]) -> Fork:
     spec = cast(WorkerSpec, server.receive_spec())
     if debug.is_on():
         server.end(type="refused", reason="--debug gives the terminal only to new processes: use --log-level debug")
+    if spec["stage"].get("private_directory"):
+        server.end(type="refused", reason="with `private_directory`, each process must import its own copy of the code")
     atexit.register(libraries.hide_leak_reports)  # runs after the functions that user code registers
     try:
         own_files = checks.open_files()

@@ -53,10 +53,15 @@ def redirect(home: Path, temp_dir: Path) -> None:
         os.environ["NLTK_DATA"] = os.pathsep.join(parts)
     # A link would not do, because this cache contains its own path, and `temp_dir` changes.
     os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", str(home / ".cache/torchinductor"))
+    keep_downloads(temp_dir, home / ".cache")
+
+
+def keep_downloads(temp_dir: Path, lasting: Path) -> None:
+    """Makes the libraries that download files to `temp_dir` store them in the directory `lasting`."""
     for name in _DOWNLOADS_IN_TEMP_DIR:
         with contextlib.suppress(OSError):  # another replica has created the link
-            (home / ".cache" / name).mkdir(parents=True, exist_ok=True)
-            (temp_dir / name).symlink_to(home / ".cache" / name)
+            (lasting / name).mkdir(parents=True, exist_ok=True)
+            (temp_dir / name).symlink_to(lasting / name)
 
 
 def _writable_dir(name: str, value: str, home: Path, use_links: bool = True) -> str:

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from mosec import _facts
+from mosec import _facts, _status
 from mosec._batching.forward import Forward
 from mosec._modes import dry_run
 from mosec._tensors.outputs import divide
@@ -34,6 +34,7 @@ class TensorForward(Forward):
         self.decoder = Decoder(self.signature, worker.max_request_items)
         self._is_dry_run = dry_run.is_on()
         self._has_logged_warning = False
+        self._has_warned_of_rows = False
         self.row_check = RowCheck(self._run, worker_label(worker)) if self.signature.checks_rows else None
         if self.row_check and (reason := getattr(worker, "_mosec_dependence", None)):
             self.row_check.separate(reason)
@@ -63,7 +64,22 @@ class TensorForward(Forward):
         contexts = ctx or [None] * len(data)
         if self.row_check:
             return self.row_check.call(data, contexts)
-        return divide(data, self._run(data, contexts))
+        outputs = self._run(data, contexts)
+        try:
+            return divide(data, outputs)
+        except ServerError:
+            self._warn_of_rows()
+            raise
+
+    def _warn_of_rows(self) -> None:
+        """In another call, the numbers of rows can be equal by chance."""
+        if not self._has_warned_of_rows:
+            self._has_warned_of_rows = True
+            _status.warn(
+                worker_label(self._worker),
+                "has returned another number of rows than it got, so a client can get the rows of another: "
+                "remove max_batch_size, or set `check_rows = True` in the class",
+            )
 
     def _run(self, requests: list[TensorRequest], contexts: list[Any]) -> Arrays:
         """Calls `forward` once. `contexts`: one for each request, if `forward` takes them."""

@@ -5,14 +5,13 @@ from typing import Any
 
 import numpy as np
 
-from mosec import errors
+from mosec import _status, errors
 from mosec._batching.out_of_memory import is_out_of_memory
 from mosec._process import gpu_errors
 from mosec._tensors import comparison
 from mosec._tensors.outputs import Results, divide
 from mosec._tensors.requests import TensorRequest
 from mosec._tensors.signature import Arrays
-from mosec.log import internal_logger
 
 # The number of calls with different rows that are all checked. Equal rows, such as those of a load test, show little.
 _FIRST_CALLS = 8
@@ -32,11 +31,10 @@ class RowCheck:
 
     def separate(self, reason: str) -> None:
         self.is_dependent = True
-        internal_logger().warning(
-            "%s runs each request in its own call, because rows could affect each other: %s. Remove max_batch_size, "
-            "or set `check_rows` to false if you know that requests may share a call",
+        _status.warn(
             self._label,
-            reason,
+            f"runs each request in its own call, because rows could affect each other: {reason}. Remove "
+            "max_batch_size, or set `check_rows` to false if you know that requests may share a call",
         )
 
     def call(self, requests: list[TensorRequest], contexts: list[Any]) -> Results:

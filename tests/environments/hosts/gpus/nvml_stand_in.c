@@ -9,10 +9,17 @@
  *   prohibited  in the compute mode that allows no contexts
  *   unified     without memory of its own, without MIG, and without a power sensor
  *   removed     not counted, so later GPUs have lower indices
+ *   jetson      like `unified`, but its UUID has no prefix, and it lists no processes
+ *   npu         counted, but without a compute capability
  * Without the file, the driver is not loaded. The UUID of a GPU begins with its position in the file.
+ *
+ * STAND_IN_CONTEXTS names a file with a line for each process that has a context: the position of its GPU, and its ID.
+ * Ended processes are left out, unless their ID is too high for this host. Without the file, the list is not supported.
+ * The driver supports CUDA 12.8, or the number in STAND_IN_CUDA.
  *
  * To compare the declarations with NVIDIA's, compile with `-include nvml.h`.
  */
+#include <signal.h>
 #include <stdatomic.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -36,10 +43,16 @@ typedef enum { NVML_TEMPERATURE_GPU = 0 } nvmlTemperatureSensors_t;
 typedef struct nvmlDevice_st *nvmlDevice_t;
 typedef struct { unsigned int gpu, memory; } nvmlUtilization_t;
 typedef struct { unsigned int version; unsigned long long total, reserved, free, used; } nvmlMemory_v2_t;
+typedef struct {
+    unsigned int pid;
+    unsigned long long usedGpuMemory;
+    unsigned int gpuInstanceId, computeInstanceId;
+} nvmlProcessInfo_t;
 #define nvmlMemory_v2 (sizeof(nvmlMemory_v2_t) | 2u << 24)
 #endif
 
 #define MAX_GPUS 16
+#define MAX_PID 4194304
 #define MIB (1ULL << 20)
 #define TRY(call) do { nvmlReturn_t code = (call); if (code != NVML_SUCCESS) return code; } while (0)
 
@@ -121,11 +134,12 @@ nvmlReturn_t nvmlDeviceGetUUID(nvmlDevice_t device, char *uuid, unsigned int len
     char text[64];
     TRY(reach(device));
     snprintf(text, sizeof text, "GPU-%xabcdef0-1111-2222-3333-444444444444", (unsigned int)(device - handles));
-    return copy_text(text, uuid, length);
+    return copy_text(is(device, "jetson") ? text + strlen("GPU-") : text, uuid, length);
 }
 
 nvmlReturn_t nvmlDeviceGetName(nvmlDevice_t device, char *name, unsigned int length) {
     TRY(reach(device));
+    if (is(device, "jetson")) return copy_text("Orin (nvgpu)", name, length);
     return copy_text(is(device, "unified") ? "Unified stand-in" : "Stand-in 80GB", name, length);
 }
 
@@ -134,7 +148,7 @@ nvmlReturn_t nvmlDeviceGetMemoryInfo_v2(nvmlDevice_t device, nvmlMemory_v2_t *me
     if (memory->version != nvmlMemory_v2) return NVML_ERROR_ARGUMENT_VERSION_MISMATCH;
     if (is(device, "reset")) return NVML_ERROR_RESET_REQUIRED;
     if (is(device, "mig")) return NVML_ERROR_NO_PERMISSION;
-    if (is(device, "unified")) return NVML_ERROR_NOT_SUPPORTED;
+    if (is(device, "unified") || is(device, "jetson")) return NVML_ERROR_NOT_SUPPORTED;
     memory->total = 81559 * MIB;
     memory->reserved = 500 * MIB;
     memory->used = 2048 * MIB;
@@ -176,4 +190,35 @@ nvmlReturn_t nvmlDeviceGetPowerUsage(nvmlDevice_t device, unsigned int *milliwat
     if (is(device, "unified")) return NVML_ERROR_NOT_SUPPORTED;
     *milliwatts = 120500;
     return NVML_SUCCESS;
+}
+
+nvmlReturn_t nvmlSystemGetCudaDriverVersion_v2(int *version) {
+    const char *text = getenv("STAND_IN_CUDA");
+    *version = text ? atoi(text) : 12080;
+    return NVML_SUCCESS;
+}
+
+nvmlReturn_t nvmlDeviceGetCudaComputeCapability(nvmlDevice_t device, int *major, int *minor) {
+    TRY(reach(device));
+    if (is(device, "npu")) return NVML_ERROR_NOT_SUPPORTED;
+    *major = 9;
+    *minor = 0;
+    return NVML_SUCCESS;
+}
+
+nvmlReturn_t nvmlDeviceGetComputeRunningProcesses_v3(nvmlDevice_t device, unsigned int *count, nvmlProcessInfo_t *infos) {
+    TRY(reach(device));
+    const char *path = getenv("STAND_IN_CONTEXTS");
+    FILE *file = path ? fopen(path, "re") : NULL;
+    if (!file) return NVML_ERROR_NOT_SUPPORTED;
+    unsigned int room = *count, gpu, pid;
+    *count = 0;
+    while (fscanf(file, "%u %u", &gpu, &pid) == 2) {
+        int is_running = pid > MAX_PID || kill(pid, 0) == 0;
+        if (&handles[gpu] != device || !is_running || is(device, "jetson")) continue;
+        if (*count < room) infos[*count] = (nvmlProcessInfo_t){pid, 512 * MIB, ~0u, ~0u};
+        ++*count;
+    }
+    fclose(file);
+    return *count > room ? NVML_ERROR_INSUFFICIENT_SIZE : NVML_SUCCESS;
 }

@@ -191,3 +191,12 @@ def test_isolating_agent_creates_missing_device_files(host, tmp_path):
     host.set_gpus("ok")
     is_needed = host.start()["labels"]["isolation"] == "on" and not Path("/dev/nvidia-uvm").exists()
     assert (tmp_path / "modprobe").exists() == is_needed
+
+
+def test_each_offered_device_has_a_name_that_cuda_accepts(host):
+    host.set_gpus("npu ok jetson")
+    node = host.start()
+    assert (node["gpu_numbers"], node["unusable_gpus"]) == ([1, 2], [])
+    host.deploy("model", gpus=1, replicas=2)
+    # CUDA does not count the NPU.
+    assert sorted(host.records("starts")) == ["1", uuid(1)]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from conda_channel import MINOR, PLATFORM, Channel
 from conda_node import LOCAL, Node
-from kit import ROOT
+from kit import ROOT, gpu_stand_in
 from kit.process import is_running
 
 import mosec
@@ -287,3 +287,14 @@ def test_the_instructions_name_the_micromamba_of_the_image():
     assert f"micromamba={version}=0" in (ROOT / "configs/docker/micromamba.sh").read_text()
     for name in ("docs/guides/packages.md", "crates/provision/python/mosec_installer/conda.py"):
         assert f"/download/{version}-0/" in (ROOT / name).read_text()
+
+
+def test_the_driver_selects_the_cuda_builds(node):
+    for version, needs in enumerate([[], ["__cuda >=12.8"], ["__cuda >=13"]]):
+        node.channel.add("model", str(version), {"bin/model": f"#!/bin/sh\necho {version}\n"}, depends=needs)
+    driver = gpu_stand_in.install(node.shared, "ok")
+    for cuda, expected in ((12080, "1"), (13000, "2")):
+        node.stop("agent-1")
+        node.start_isolated_agent(**driver, STAND_IN_CUDA=cuda)
+        node.serve(conda=["model"])
+        assert node.ask("run('model')") == expected

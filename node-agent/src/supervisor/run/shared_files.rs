@@ -1,0 +1,53 @@
+//! Shows in the status and the log that a replica writes the same file as another one (ADR 100).
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use super::Run;
+use crate::host::shared_files::{SharedFilesGuard, WatchedRoot};
+
+/// Levels of subdirectories that are watched. Those of the temporary directory mostly belong to other programs.
+const SOURCE_DEPTH: usize = 4;
+const TEMP_DEPTH: usize = 1;
+
+impl Run<'_> {
+    /// Watches the source directory and the temporary directory of a worker, until the result is dropped.
+    pub(super) fn watch_files(&self) -> Option<SharedFilesGuard> {
+        let source_dir = self.process.source_dir.clone();
+        let source = WatchedRoot {
+            path: source_dir.clone(),
+            depth: SOURCE_DEPTH,
+        };
+        let temp = WatchedRoot {
+            path: self.process.socket_dir().parent()?.to_owned(),
+            depth: TEMP_DEPTH,
+        };
+        let replica = self.replica.clone();
+        let mask = self.process.mask.clone();
+        let warn = move |path: &Path| {
+            let name = path.strip_prefix(&source_dir).unwrap_or(path);
+            let text = mask.text(describe(name, replica.stage.private_directory));
+            replica.log_warning(&text);
+            replica.update(|status| status.add_warning(&text));
+        };
+        let roots = BTreeSet::from([source, temp]);
+        Some(
+            self.replica
+                .shared
+                .files
+                .add(self.process.pid()?, roots, Box::new(warn)),
+        )
+    }
+}
+
+fn describe(name: &Path, has_private_directory: bool) -> String {
+    let other_fix = match (has_private_directory, name.is_absolute()) {
+        (false, false) => ", or set `private_directory: true`",
+        (false, true) => ", or set `private_directory: true` and use a relative path",
+        (true, _) => "",
+    };
+    format!(
+        "writes the file {name:?}, and so does another replica. A client can get the data of another: use a new name \
+         for each request{other_fix}"
+    )
+}
