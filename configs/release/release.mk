@@ -34,12 +34,12 @@ try-wheel: ## install WHEEL=FILE in a temporary environment of PYTHON, and serve
 	@test -f "$(WHEEL)" || { echo "WHEEL=$(WHEEL) is not a file: pass a wheel of \`make release\`" >&2; exit 1; }
 	$(PYTHON) tests/environments/wheels/install.py "$(WHEEL)"
 
-test-gpu: ## test a wheel on NVIDIA GPUs, without a network: WHEEL=FILE PYTHON=/python/with/pytorch
-	@test -f "$(WHEEL)" || { echo "WHEEL=$(WHEEL) is not a file: pass the result of \`make wheel\`" >&2; exit 1; }
+test-gpu: $(if $(WHEEL),,wheel) ## test on NVIDIA GPUs, and write target/gpu-report.md: PYTHON=/python/with/pytorch [WHEEL=FILE] [GPU_ARGS=--offline]
+	@test -z "$(WHEEL)" || test -f "$(WHEEL)" || { echo "WHEEL=$(WHEEL) is not a file: pass the result of \`make wheel\`" >&2; exit 1; }
 	@$(PYTHON) -m venv --clear --without-pip target/gpu-venv
 	@$(PYTHON) -c 'import sys; print(*sys.path[1:], sep="\n")' >"$$(echo target/gpu-venv/lib/*/site-packages)/host.pth"
-	@target/gpu-venv/bin/python -m $(PIP_INSTALL) --no-index --ignore-installed "$(WHEEL)"
-	@PYTHONPATH=$(CURDIR)/tests/support target/gpu-venv/bin/python tests/environments/gpu/check.py
+	@target/gpu-venv/bin/python -m $(PIP_INSTALL) --no-index --ignore-installed $(if $(WHEEL),"$(WHEEL)",dist/*.whl)
+	@PYTHONPATH=$(CURDIR)/tests/support target/gpu-venv/bin/python tests/environments/gpu/check.py $(GPU_ARGS)
 
 dist/release/SHA256SUMS:
 	@echo "dist/release has no complete release: run \`make release\` first" >&2; exit 1
