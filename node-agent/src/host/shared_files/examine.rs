@@ -27,6 +27,8 @@ struct Examiner {
     members: Members,
     directories: WatchedDirectories,
     files: HashMap<FileKey, FileHistory>,
+    /// The number of writes of all files.
+    all_writes: u64,
     counts: CountReader,
     /// The time of the last examined write.
     examined_at: Option<Instant>,
@@ -38,6 +40,7 @@ pub(super) fn run(members: Members, watch: DirectoryWatch, mut changes: UnixStre
         members,
         directories: WatchedDirectories::new(watch),
         files: HashMap::new(),
+        all_writes: 0,
         counts: CountReader::default(),
         examined_at: None,
     };
@@ -75,6 +78,7 @@ impl Examiner {
             let key = (event.directory, event.name);
             if event.action == FileAction::ClosedAfterWriting {
                 self.files.entry(key.clone()).or_default().record_write();
+                self.all_writes += 1;
                 written.insert(key);
             } else if event.action == FileAction::ClosedAfterReading {
                 self.files.entry(key).and_modify(FileHistory::record_read);
@@ -107,7 +111,7 @@ impl Examiner {
         let Some(history) = self.files.get_mut(key) else {
             return;
         };
-        history.attribute(counts);
+        history.attribute(counts, self.all_writes);
         if let Some(path) = self.directories.path_of(*directory) {
             for pid in history.several_writers() {
                 self.members.report(pid, &path.join(name));
