@@ -5,7 +5,7 @@
 //! - [`reconcile`] starts and stops replicas according to the topology. Each replica has a [`supervisor`] task, which runs
 //!   one worker process at a time.
 //! - [`calls`] has one task for each worker that calls other stages, and turns its calls into requests.
-//! - [`gpus`] finds the GPUs that the node may use, notices their loss, and tells whether a replica uses them.
+//! - [`gpus`] finds the GPUs that the node may use, notices their loss, and checks whether a replica uses them.
 //! - [`logs`] stores the logs of workers, and sends them to the control plane on request.
 //! - [`host`] measures and limits what workers use of the machine.
 //!

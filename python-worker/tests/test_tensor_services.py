@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 from kit import Cluster, Sandbox, fetch
-from kit.onnx_file import FLOAT, STRING, write_onnx
+from kit.onnx_file import STRING, write_onnx
 from tensor_bodies import HEADER, describe, pack, read
 from tensor_service import Caller, Ensemble, Outer, Plain, Scale
 

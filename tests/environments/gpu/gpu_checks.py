@@ -124,7 +124,7 @@ def onnx(machine: Machine) -> None:
 
 
 def conda(machine: Machine) -> None:
-    """The solver selects builds that the driver can run. With the stand-in, it installs only the package that says so."""
+    """The solver selects builds that the driver can run. With the stand-in, only `cuda-version` is installed."""
     _need_network(machine)
     if not shutil.which("micromamba"):
         raise NotRun("needs micromamba on the PATH")

@@ -34,7 +34,7 @@ def open_gpus() -> list[str]:
 
 
 def open_stand_ins() -> list[str]:
-    """Tells the stand-in for the driver that this process uses its GPUs, whose UUIDs begin with their numbers."""
+    """Records in the stand-in for the driver that this process uses its GPUs, whose UUIDs begin with their numbers."""
     uuids = os.environ["CUDA_VISIBLE_DEVICES"].split(",")
     with open(os.environ["STAND_IN_CONTEXTS"], "a") as contexts:
         contexts.writelines(f"{uuid.removeprefix('GPU-')[0]} {os.getpid()}\n" for uuid in uuids)

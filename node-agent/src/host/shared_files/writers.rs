@@ -1,4 +1,4 @@
-//! Decides which replicas write a file, although the kernel only reports that somebody has written it. Pure.
+//! Decides which replicas write a file, although the kernel only reports that it was written. Pure.
 //!
 //! The kernel also counts the bytes that each process writes to any file. If only one replica's count has changed
 //! between two writes of the file, the second write was that replica's.
@@ -16,7 +16,7 @@ const MAX_WRITES: u32 = 500;
 #[derive(Debug, Default)]
 pub(super) struct FileHistory {
     writes: u32,
-    /// A file that nobody reads, such as a log, cannot change a response.
+    /// A file that is never read, such as a log, cannot change a response.
     was_read: bool,
     /// Whether a write has begun, but not ended.
     is_changing: bool,

@@ -1,9 +1,7 @@
-"""Workers and an engine that create contexts on the stand-in for NVIDIA's driver when they are told to."""
+"""Workers that create contexts on the stand-in for NVIDIA's driver on request."""
 
-import http.server
 import os
 import subprocess
-import sys
 
 import mosec
 
@@ -25,14 +23,3 @@ class Lazy(mosec.Worker):
 
 class WithExample(Lazy):
     example = "none"
-
-
-class Engine(http.server.BaseHTTPRequestHandler):
-    def do_GET(self):
-        self.send_response(200)
-        self.send_header("content-length", "0")
-        self.end_headers()
-
-
-if __name__ == "__main__":
-    http.server.ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), Engine).serve_forever()

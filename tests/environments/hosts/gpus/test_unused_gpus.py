@@ -27,7 +27,8 @@ class Host(Cluster):
         self.wait_until_ready()
 
     def serve(self, name, *flags, **settings):
-        stage = {"name": "s", "env": {"CONTEXTS": str(self.contexts)}, "gpus": 1, "timeout": "60s"} | settings
+        env = {"CONTEXTS": str(self.contexts), "RECORDS": str(self.directory)}
+        stage = {"name": "s", "env": env, "gpus": 1, "timeout": "60s"} | settings
         stage |= {} if "engine" in stage or "worker" in stage else {"worker": "gpu_user:Lazy"}
         manifest = {"pipeline": name, "source": str(Path(__file__).parent), "stages": [stage]}
         file = self.directory / "pipeline.yaml"
@@ -81,7 +82,7 @@ def test_an_engine_is_named_beside_a_neighbor_that_uses_their_gpu(host, tmp_path
     host.start_with("ok", tmp_path)
     host.serve("busy", gpus=0.5)
     call(f"{host.url}/busy", 0)
-    host.serve("engine", gpus=0.5, engine=f"{sys.executable} gpu_user.py {{port}}")
+    host.serve("engine", gpus=0.5, engine=f"{sys.executable} gpu_recorder.py {{port}}")
     fetch_text(f"{host.url}/engine/a")
     host.wait_for_unused("engine", 1)
     assert host.replica("busy")["unused_gpus"] == []
