@@ -103,6 +103,27 @@ impl Recipe {
         }
     }
 
+    /// Returns the same recipe for each earlier version of CUDA, the latest first, and then for a node without a driver.
+    pub(super) fn for_earlier_drivers(&self) -> Vec<Self> {
+        const OLDEST_MAJOR: u8 = 11;
+        let parse = |version: &str| {
+            let (major, minor) = version.split_once('.').unwrap_or((version, "0"));
+            major.parse::<u8>().ok().zip(minor.parse::<u8>().ok())
+        };
+        let Some(version) = &self.cuda_version else {
+            return Vec::new();
+        };
+        let current = parse(version).unwrap_or_default();
+        let all = (OLDEST_MAJOR..=current.0).flat_map(|major| (0..10).map(move |minor| (major, minor)));
+        let earlier = all.filter(|version| *version < current).rev();
+        let versions = earlier.map(|(major, minor)| Some(format!("{major}.{minor}")));
+        let with_version = |cuda_version| Self {
+            cuda_version,
+            ..self.clone()
+        };
+        versions.chain([None]).map(with_version).collect()
+    }
+
     /// Returns a hash of the build variables.
     pub(super) fn variables_id(&self) -> String {
         mosec_bundle::id_of(format!("{:?}", self.variables).as_bytes()).to_string()

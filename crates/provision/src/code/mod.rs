@@ -326,15 +326,53 @@ impl CodeStore {
 
     /// Returns the name of the environment for a recipe, and creates it if necessary.
     ///
-    /// The name includes only what has an effect, so that most updates of code or `env` install nothing.
+    /// If that fails after an update of the driver, the environment for an earlier one keeps the pipeline running.
     async fn find_environment(
         &self,
         recipe: &Recipe,
         inputs: RequirementInputs,
     ) -> Result<(String, CachePin), CodeError> {
+        let error = match self.create_environment(recipe, &inputs).await {
+            Err(error) => error,
+            found => return found,
+        };
+        let environments = &self.0.environments;
+        for earlier in recipe.for_earlier_drivers() {
+            let (name, name_with_variables) = self.environment_names(&earlier, &inputs);
+            let fits =
+                environments.is_complete(&name) && !earlier.has_other_variables(&environments.path(&name));
+            if fits || environments.is_complete(&name_with_variables) {
+                tracing::warn!(%error, "using the environment that was installed for an earlier driver");
+                return self.create_environment(&earlier, &inputs).await;
+            }
+        }
+        Err(error)
+    }
+
+    async fn create_environment(
+        &self,
+        recipe: &Recipe,
+        inputs: &RequirementInputs,
+    ) -> Result<(String, CachePin), CodeError> {
+        let (name, name_with_variables) = self.environment_names(recipe, inputs);
+        let environments = &self.0.environments;
+        if !environments.is_complete(&name_with_variables) {
+            let pin = self.ensure_environment(&name, recipe).await?;
+            if !recipe.has_other_variables(&environments.path(&name)) {
+                return Ok((name, pin));
+            }
+        }
+        let pin = self.ensure_environment(&name_with_variables, recipe).await?;
+        Ok((name_with_variables, pin))
+    }
+
+    /// Returns the name of the environment for a recipe, and the name if its builds depend on variables.
+    ///
+    /// The name includes only what has an effect, so that most updates of code or `env` install nothing.
+    fn environment_names(&self, recipe: &Recipe, inputs: &RequirementInputs) -> (String, String) {
         let requirements = &recipe.requirements;
         let mut parts = requirements.lines.clone();
-        parts.extend(Some(inputs.digest).filter(|digest| !digest.is_empty()));
+        parts.extend(Some(inputs.digest.clone()).filter(|digest| !digest.is_empty()));
         // The path contains the hash of the bundle.
         parts.extend(inputs.has_directory.then(|| requirements.dir.clone()));
         // Only a pipeline with the same credentials may get private packages.
@@ -347,16 +385,7 @@ impl CodeStore {
         );
         let name = self.entry(recipe.name(&parts));
         parts.push(recipe.variables_id());
-        let name_with_variables = self.entry(recipe.name(&parts));
-        let environments = &self.0.environments;
-        if !environments.is_complete(&name_with_variables) {
-            let pin = self.ensure_environment(&name, recipe).await?;
-            if !recipe.has_other_variables(&environments.path(&name)) {
-                return Ok((name, pin));
-            }
-        }
-        let pin = self.ensure_environment(&name_with_variables, recipe).await?;
-        Ok((name_with_variables, pin))
+        (name, self.entry(recipe.name(&parts)))
     }
 
     /// Creates an environment if it is not in the cache.

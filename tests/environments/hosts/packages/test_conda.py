@@ -298,3 +298,8 @@ def test_the_driver_selects_the_cuda_builds(node):
         node.start_isolated_agent(**driver, STAND_IN_CUDA=cuda)
         node.serve(conda=["model"])
         assert node.ask("run('model')") == expected
+    shutil.rmtree(node.channel.directory)
+    node.stop("agent-1")
+    node.start_isolated_agent(**driver, STAND_IN_CUDA=13010)
+    node.serve(conda=["model"])
+    assert node.ask("run('model')") == "2"
