@@ -182,8 +182,8 @@ pub(crate) struct Process {
     guarded: Option<Arc<GuardedWorker>>,
     /// Directory that the process creates if it accepts connections. It also contains the temporary files of an engine.
     socket_dir: PathBuf,
-    /// Directory with the code, in which the process starts.
-    pub(super) source_dir: PathBuf,
+    /// The directory in which the process starts, and its script.
+    pub(super) source: PythonSource,
     _metrics_socket: Option<MetricsSocket>,
     pub(super) is_killed_by_agent: bool,
     /// Hides its secrets.
@@ -329,7 +329,7 @@ impl Process {
             _memory_limit: memory_limit,
             guarded,
             socket_dir,
-            source_dir: PathBuf::from(&inputs.code.source.dir),
+            source: inputs.code.source.clone(),
             _metrics_socket: metrics_socket,
             is_killed_by_agent: false,
             mask: inputs.secrets.mask.clone(),

@@ -60,7 +60,7 @@ def main() -> int:
         from mosec._process import private_directory
 
         try:
-            spec["source"]["dir"] = private_directory.enter(Path(channel.create_socket_dir()))
+            private_directory.enter(Path(channel.create_socket_dir()), spec["source"])
         except OSError as error:
             channel.report_failed_start(f"cannot create the private directory: {error}: set TMPDIR to one with room")
             return 1

@@ -12,6 +12,7 @@ pub struct FileEvent {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileAction {
+    /// The file was created, truncated or written.
     Modified,
     ClosedAfterWriting,
     ClosedAfterReading,

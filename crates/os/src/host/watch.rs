@@ -83,6 +83,7 @@ fn action_of(flags: ReadFlags) -> Option<FileAction> {
     } else if flags.contains(ReadFlags::CLOSE_NOWRITE) {
         Some(FileAction::ClosedAfterReading)
     } else {
-        flags.contains(ReadFlags::MODIFY).then_some(FileAction::Modified)
+        let is_modified = flags.intersects(ReadFlags::MODIFY | ReadFlags::CREATE);
+        is_modified.then_some(FileAction::Modified)
     }
 }

@@ -16,9 +16,14 @@ use super::writers::{FileHistory, WrittenBytes};
 
 /// Most names are used once. All are forgotten when there are more.
 const MAX_FILES: usize = 4096;
-/// After this time without an examined write, events are collected for [`CALM_PAUSE`], so that they rarely wake the thread.
-const CALM_TIME: Duration = Duration::from_secs(30);
-const CALM_PAUSE: Duration = Duration::from_millis(50);
+/// Number of files in one examination.
+const MAX_EXAMINED: usize = 64;
+/// The write of a suspicious file begins an examination, unless the last one has begun less than this time ago.
+const EXAMINATION_TIME: Duration = Duration::from_secs(60);
+/// The part of that time in which the thread may read counts.
+const MAX_READING_TIME: Duration = Duration::from_secs(1);
+/// Between examinations, events are collected for this time, so that they rarely wake the thread.
+const PAUSE: Duration = Duration::from_millis(50);
 
 /// The number of a directory, and a name in it.
 type FileKey = (i32, OsString);
@@ -30,8 +35,15 @@ struct Examiner {
     /// The number of writes of all files.
     all_writes: u64,
     counts: CountReader,
-    /// The time of the last examined write.
-    examined_at: Option<Instant>,
+    examination: Option<Examination>,
+}
+
+/// A time in which the counts are read after each write of any file, so that none is taken for that of another.
+struct Examination {
+    began_at: Instant,
+    reading_time: Duration,
+    /// The suspicious files that were written in it.
+    files: HashSet<FileKey>,
 }
 
 /// Runs until `changes` is closed. It gets a byte when the members have changed, and must not block.
@@ -42,13 +54,13 @@ pub(super) fn run(members: Members, watch: DirectoryWatch, mut changes: UnixStre
         files: HashMap::new(),
         all_writes: 0,
         counts: CountReader::default(),
-        examined_at: None,
+        examination: None,
     };
     let mut events = Vec::new();
     loop {
         if events.is_empty() {
-            if examiner.examined_at.is_none_or(|at| at.elapsed() > CALM_TIME) {
-                std::thread::sleep(CALM_PAUSE);
+            if !examiner.examination.as_ref().is_some_and(Examination::is_active) {
+                std::thread::sleep(PAUSE);
             }
             if examiner.directories.watch.wait(changes.as_fd()).is_err() {
                 return;
@@ -64,46 +76,83 @@ pub(super) fn run(members: Members, watch: DirectoryWatch, mut changes: UnixStre
     }
 }
 
+impl Examination {
+    fn is_active(&self) -> bool {
+        self.began_at.elapsed() < EXAMINATION_TIME && self.reading_time < MAX_READING_TIME
+    }
+}
+
 impl Examiner {
     fn follow_members(&mut self) {
         self.directories.set_roots(self.members.shared_roots());
         self.files.clear();
+        self.examination = None;
     }
 
     /// Returns the events that have arrived meanwhile, if it had to read them.
     fn handle_events(&mut self, events: Vec<FileEvent>) -> Vec<FileEvent> {
-        let mut written = HashSet::new();
+        let mut has_changes = false;
         for event in events {
             self.directories.apply(&event);
-            let key = (event.directory, event.name);
-            if event.action == FileAction::ClosedAfterWriting {
-                self.files.entry(key.clone()).or_default().record_write();
-                self.all_writes += 1;
-                written.insert(key);
-            } else if event.action == FileAction::ClosedAfterReading {
-                self.files.entry(key).and_modify(FileHistory::record_read);
-            } else if event.action == FileAction::Modified {
-                self.files.entry(key).and_modify(FileHistory::record_change);
-            }
+            has_changes |= matches!(
+                event.action,
+                FileAction::Modified | FileAction::ClosedAfterWriting
+            );
+            self.record(event);
         }
         if self.files.len() > MAX_FILES {
             self.files.clear();
         }
-        written.retain(|key| self.files.get(key).is_some_and(FileHistory::is_examined));
-        if written.is_empty() {
+        let Some(examination) = self
+            .examination
+            .as_mut()
+            .filter(|it| has_changes && it.is_active())
+        else {
             return Vec::new();
-        }
-        self.examined_at = Some(Instant::now());
+        };
+        let started = Instant::now();
         let counts = self.counts.read(self.members.pids());
+        examination.reading_time += started.elapsed();
+        let examined = examination.files.clone();
         let later = self.directories.watch.read();
         for event in later.iter().filter(|event| event.action == FileAction::Modified) {
-            let key = (event.directory, event.name.clone());
-            self.files.entry(key).and_modify(FileHistory::record_change);
+            self.record(event.clone());
         }
-        for key in written {
-            self.attribute(&key, &counts);
+        for key in &examined {
+            self.attribute(key, &counts);
         }
         later
+    }
+
+    fn record(&mut self, event: FileEvent) {
+        let key = (event.directory, event.name);
+        match event.action {
+            FileAction::Modified => drop(self.files.entry(key).and_modify(FileHistory::record_change)),
+            FileAction::ClosedAfterReading => {
+                drop(self.files.entry(key).and_modify(FileHistory::record_read))
+            }
+            FileAction::ClosedAfterWriting => self.record_write(key),
+            FileAction::DirectoryCreated | FileAction::WatchEnded => {}
+        }
+    }
+
+    fn record_write(&mut self, key: FileKey) {
+        self.all_writes += 1;
+        let history = self.files.entry(key.clone()).or_default();
+        history.record_write();
+        if !history.is_suspicious() {
+            return;
+        }
+        self.examination
+            .take_if(|it| it.began_at.elapsed() >= EXAMINATION_TIME);
+        let examination = self.examination.get_or_insert_with(|| Examination {
+            began_at: Instant::now(),
+            reading_time: Duration::ZERO,
+            files: HashSet::new(),
+        });
+        if examination.files.len() < MAX_EXAMINED && examination.files.insert(key) {
+            history.forget_counts();
+        }
     }
 
     fn attribute(&mut self, key: &FileKey, counts: &WrittenBytes) {

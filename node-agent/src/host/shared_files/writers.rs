@@ -1,7 +1,7 @@
 //! Decides which replicas write a file, although the kernel only reports that it was written. Pure.
 //!
 //! The kernel also counts the bytes that each process writes to any file. If only one replica's count has changed
-//! between two writes of the file, the second write was that replica's.
+//! since the last write of any file, this write was that replica's.
 
 use std::collections::BTreeMap;
 
@@ -48,11 +48,16 @@ impl FileHistory {
     }
 
     /// Returns whether its writes need [`Self::attribute`]. A name that is used for one request never does.
-    pub(super) fn is_examined(&self) -> bool {
+    pub(super) fn is_suspicious(&self) -> bool {
         self.was_read && (2..=MAX_WRITES).contains(&self.writes)
     }
 
-    /// Takes the counts after a write, and the number of writes of all watched files. Record the changes up to this
+    /// Call this if other files may have been written since the last counts.
+    pub(super) fn forget_counts(&mut self) {
+        self.before = None;
+    }
+
+    /// Takes the counts after a write of any file, and the number of writes of all watched files. Record the changes up to this
     /// moment first.
     pub(super) fn attribute(&mut self, counts: &WrittenBytes, all_writes: u64) {
         // The counts may include a part of the next write, whose replica would then seem to have written nothing.
@@ -71,6 +76,9 @@ impl FileHistory {
             return;
         };
         let writes = u64::from(self.writes - before.writes);
+        if writes == 0 {
+            return;
+        }
         let is_only_file = all_writes - before.all_writes == writes;
         let are_equal = grown.windows(2).all(|pair| pair[0].1 == pair[1].1);
         // Replicas with the same work often write at the same moment.
@@ -148,6 +156,7 @@ mod tests {
     #[test]
     fn a_write_by_no_replica_shows_that_the_file_is_foreign() {
         assert!(writers_after(&["xA", "xB", "xA", "x", "xB"]).is_empty());
+        assert!(writers_after(&["a", "x", "b", "x"].repeat(3)).is_empty());
     }
 
     #[test]
@@ -165,16 +174,16 @@ mod tests {
     }
 
     #[test]
-    fn only_a_name_that_is_reused_and_read_is_examined() {
+    fn only_a_name_that_is_reused_and_read_is_suspicious() {
         let mut history = FileHistory::default();
         history.record_write();
         history.record_read();
-        assert!(!history.is_examined());
+        assert!(!history.is_suspicious());
         history.record_write();
-        assert!(history.is_examined());
+        assert!(history.is_suspicious());
         let mut log = FileHistory::default();
         (0..10).for_each(|_| log.record_write());
-        assert!(!log.is_examined());
+        assert!(!log.is_suspicious());
     }
 
     proptest! {

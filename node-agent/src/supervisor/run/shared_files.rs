@@ -1,7 +1,7 @@
 //! Shows in the status and the log that a replica writes the same file as another one (ADR 100).
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::Run;
 use crate::host::shared_files::{SharedFilesGuard, WatchedRoot};
@@ -13,15 +13,22 @@ const TEMP_DEPTH: usize = 1;
 impl Run<'_> {
     /// Watches the source directory and the temporary directory of a worker, until the result is dropped.
     pub(super) fn watch_files(&self) -> Option<SharedFilesGuard> {
-        let source_dir = self.process.source_dir.clone();
-        let source = WatchedRoot {
-            path: source_dir.clone(),
-            depth: SOURCE_DEPTH,
-        };
-        let temp = WatchedRoot {
+        let source_dir = PathBuf::from(&self.process.source.dir);
+        let script = self.process.source.main.as_deref().map(Path::new);
+        let other_dir = script
+            .filter(|script| script.is_absolute())
+            .and_then(Path::parent);
+        let mut roots = BTreeSet::new();
+        for path in other_dir.into_iter().chain([source_dir.as_path()]) {
+            roots.insert(WatchedRoot {
+                path: path.to_owned(),
+                depth: SOURCE_DEPTH,
+            });
+        }
+        roots.insert(WatchedRoot {
             path: self.process.socket_dir().parent()?.to_owned(),
             depth: TEMP_DEPTH,
-        };
+        });
         let replica = self.replica.clone();
         let mask = self.process.mask.clone();
         let warn = move |path: &Path| {
@@ -30,7 +37,6 @@ impl Run<'_> {
             replica.log_warning(&text);
             replica.update(|status| status.add_warning(&text));
         };
-        let roots = BTreeSet::from([source, temp]);
         Some(
             self.replica
                 .shared

@@ -85,7 +85,8 @@ impl GpuWatch {
         if self.published.is_empty() {
             self.replica.log_warning(&describe_unused_gpus(&self.unused));
         } else if self.unused.is_empty() {
-            self.replica.add_message("has begun to use its GPUs");
+            self.replica
+                .add_message("may now be using its GPUs, so the warning about them ends");
         }
         self.published.clone_from(&self.unused);
         self.replica

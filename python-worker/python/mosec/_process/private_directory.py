@@ -10,6 +10,7 @@ import os
 import shutil
 import tempfile
 from pathlib import Path
+from typing import Any
 
 from mosec._process import caches
 
@@ -23,32 +24,51 @@ _TOOL_DIRECTORIES = (".git", "node_modules")
 _ENVIRONMENT_MARKS = {"pyvenv.cfg", "conda-meta"}
 
 
-def enter(own: Path) -> str:
-    """Copies the working directory into `own`, changes to the copy, and returns it. The agent deletes `own`."""
-    original = Path.cwd()
+def enter(own: Path, source: dict[str, Any]) -> None:
+    """Copies the working directory into `own`, and changes to the copy. The agent deletes `own`.
+
+    `source`: a `PythonSource`, which gets the new paths. Its script is copied too if it is in another directory.
+    """
     # The descriptor stays open, because systemd deletes old files in /tmp unless their directory is locked.
     with contextlib.suppress(OSError):
         fcntl.flock(os.open(own, os.O_RDONLY), fcntl.LOCK_SH)
-    copy = _link_surroundings(original, own / ".root")
-    _copy_files(_create_directories(original, copy, own), copy)
-    os.chdir(copy)
+    root = own / ".root"
+    directory, script = Path.cwd(), Path(source.get("main") or "")
+    originals = [directory]
+    if script.is_absolute():
+        script = script.parent.resolve() / script.name
+        originals.append(script.parent)
+        source["main"] = str(_in_root(script, root))
+    for original in sorted(originals):  # a parent comes first, and its copy may contain the other
+        if _make_room(original, root):
+            copy = _in_root(original, root)
+            _copy_files(_create_directories(original, copy, own), copy)
+    source["dir"] = str(_in_root(directory, root))
+    os.chdir(source["dir"])
     caches.keep_downloads(own, Path(tempfile.gettempdir()))
-    os.environ |= {"PWD": str(copy), "TMPDIR": str(own)}
+    os.environ |= {"PWD": source["dir"], "TMPDIR": str(own)}
     tempfile.tempdir = None
-    return str(copy)
 
 
-def _link_surroundings(original: Path, root: Path) -> Path:
-    """Recreates the path of `original` below `root`, with links to its neighbors, so that `../model` still works."""
-    source, target = Path("/"), root
-    target.mkdir()
-    for part in original.parts[1:]:
-        for name in _list(source)[:_MAX_ENTRIES]:
-            if name != part:
+def _in_root(path: Path, root: Path) -> Path:
+    return root / path.relative_to("/")
+
+
+def _make_room(original: Path, root: Path) -> bool:
+    """Creates an empty directory for `original` below `root`, and returns false if it is already there.
+
+    Its parents get links to their other entries, so that `../model` still works.
+    """
+    is_new = False
+    for source in (*reversed(original.parents), original):
+        target = _in_root(source, root)
+        if target.is_symlink():
+            target.unlink()
+        if is_new := not target.exists():
+            target.mkdir()
+            for name in _list(source)[:_MAX_ENTRIES] if source != original else ():
                 (target / name).symlink_to(source / name)
-        source, target = source / part, target / part
-        target.mkdir()
-    return target
+    return is_new
 
 
 def _create_directories(original: Path, copy: Path, own: Path) -> list[tuple[int, Path, Path]]:

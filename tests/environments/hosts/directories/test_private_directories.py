@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -109,6 +110,32 @@ def test_a_script_gets_copies_of_small_files_and_links_to_the_rest(project, monk
         assert (copy / "../model.txt").read_text() == "beside the project"
     assert (project / "data/input.txt").read_text() == (SOURCE / "data/input.txt").read_text()
     assert not (project / "input.txt").exists()
+
+
+@pytest.mark.parametrize("start", ["..", "data", "../other"])
+def test_the_directory_of_a_script_is_private_wherever_it_starts(project, monkeypatch, start):
+    (project / start).mkdir(exist_ok=True)
+    monkeypatch.chdir(project / start)
+    with Service(project, project / "scratch.py") as service:
+        for file in ("input.txt", "{here}/input.txt"):
+            assert_own_answers(f"{service.url}/private", file)
+
+
+@counts_writes
+def test_the_file_of_a_client_is_not_taken_for_one_of_the_replicas(project, monkeypatch):
+    monkeypatch.chdir(project)
+    with Sandbox() as temp, Service(project, project / "scratch.py", env={"TMPDIR": temp.directory}) as service:
+
+        def save_and_show():
+            answer = call(f"{service.url}/shared", {"file": f"{{temp}}/{uuid.uuid4()}", "text": "a"})
+            (project / "answer.txt").write_text(answer["text"])
+            return (project / "answer.txt").read_text() is not None
+
+        with Load(save_and_show, save_and_show) as load:
+            load.wait_for_responses(25)
+        with clients(f"{service.url}/shared", file="input.txt") as load:
+            load.wait_until(lambda: WARNING in service.output, "the warning about a file that is really shared")
+        assert "answer.txt" not in service.output
 
 
 @counts_writes
