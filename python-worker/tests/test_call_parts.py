@@ -170,7 +170,7 @@ def test_tasks_of_a_worker_are_found_in_its_collections_and_helpers() -> None:
         tasks = a, b, c, d, e = [asyncio.create_task(asyncio.sleep(0)) for _ in range(5)]
         worker = Parts()
         vars(worker).update(a=a, b={b}, c=[*range(9999), c], d=SimpleNamespace(cache={1: d}), e={1: (0.5, e)})
-        assert waiters.kept_by(worker) == set(tasks)
+        assert waiters.kept_by(worker).futures == set(tasks)
 
     asyncio.run(main())
 
@@ -215,3 +215,16 @@ def test_keep_task_applies_to_inner_tasks_and_ends_with_its_task() -> None:
     asyncio.run(main())
     with pytest.raises(TypeError, match="found 1: pass the result of `asyncio.create_task`"):
         keep_task(1)
+
+
+def test_a_task_counts_as_kept_if_a_collection_is_too_large_to_search() -> None:
+    async def main() -> None:
+        task, cancelled = (asyncio.create_task(asyncio.sleep(0)) for _ in range(2))
+        cancelled.cancel()
+        worker = Parts()
+        worker.cache = [task, *range(waiters.MAX_ITEMS + 1)]
+        scopes = Scopes(worker, 1)
+        assert scopes.is_needed(task)
+        assert not scopes.is_needed(cancelled)
+
+    asyncio.run(main())

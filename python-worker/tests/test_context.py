@@ -44,6 +44,8 @@ def differences(route):
     if route in CALLEES:
         # A call has none of the client's headers, and neither its method nor its query.
         found |= {"headers": {}, "method": "POST", "query": []}
+    if route == "/concurrent-callee":
+        found["headers"] = {"x-request-id": "that of the gateway"}
     if route in [*WITH_CONNECTIONS, CONCURRENT_TENSORS, SOCKET, *CALLEES]:
         # A worker with connections applies the timeout of its stage, and a call has the deadline of its caller.
         found |= {"deadline": STAGE_HOURS, "remaining": STAGE_HOURS}
@@ -94,6 +96,8 @@ def read_context(text, started, route, request_id, job_id=None):
     assert context["request_id"] == request_id
     assert context["job_id"] == job_id
     assert re.fullmatch(f"00-{TRACE}-[0-9a-f]{{16}}-01", context["traceparent"])
+    if context["headers"].get("x-request-id") == request_id:
+        context["headers"]["x-request-id"] = "that of the gateway"
     context |= dict.fromkeys(["path", "request_id", "job_id", "traceparent"], "checked")
     context["deadline"] = round((context["deadline"] - started) / 3600)
     context["remaining"] = round(context["remaining"] / 3600)
@@ -142,12 +146,12 @@ def test_each_kind_sees_the_same_as_a_plain_worker(client, route, method):
 
 
 @pytest.mark.parametrize("route", ["/plain", *WITH_CONNECTIONS])
-def test_the_id_of_the_gateway_is_no_header_of_the_client(client, route):
+def test_without_an_id_of_the_client_only_connections_have_that_of_the_gateway(client, route):
     headers = client.headers()
     del headers["x-request-id"]
     response = fetch(client.url + route, BODY.encode(), headers)
     context = read_context(response.body.decode(), time.monotonic(), route, response.headers["x-request-id"])
-    assert "x-request-id" not in context["headers"]
+    assert context["headers"].get("x-request-id") == (None if route == "/plain" else "that of the gateway")
 
 
 @pytest.mark.parametrize("route", TENSORS)

@@ -43,7 +43,6 @@ _JOB_HEADER = b"mosec-job-id"
 _KEY_NAME_HEADER = b"mosec-key-name"
 # The client's names of the headers that gateway/src/request/tunnel/worker/mod.rs moves.
 _MOVED_HEADERS = {b"mosec-client-x-request-id": b"x-request-id", b"mosec-client-content-length": b"content-length"}
-_REPLACED_HEADERS = frozenset(_MOVED_HEADERS.values())
 
 
 def from_http(
@@ -64,5 +63,9 @@ def from_http(
 
 
 def client_headers(fields: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-    """Returns the headers of a request in a tunnel, with the client's values for those that the gateway replaces."""
-    return [(_MOVED_HEADERS.get(name, name), value) for name, value in fields if name not in _REPLACED_HEADERS]
+    """Returns the headers of a request in a tunnel, with the client's values for those that the gateway replaces.
+
+    If the client has sent no `x-request-id`, that of the gateway stays, because programs for 0.4.0 may need one.
+    """
+    replaced = {_MOVED_HEADERS[name] for name, _ in fields if name in _MOVED_HEADERS} | {b"content-length"}
+    return [(_MOVED_HEADERS.get(name, name), value) for name, value in fields if name not in replaced]

@@ -45,8 +45,8 @@ class Scopes:
         self.ended: set[Scope] = set()
         self._worker = worker
         # The results of `waiters.kept_by` in this turn of the event loop, by its limit.
-        self._searches: dict[int | None, set[asyncio.Future[Any]]] = {}
-        # Futures that only a search without a limit has found. They count as kept until they end.
+        self._searches: dict[int, waiters.Kept] = {}
+        # Futures that only a long search has found. They count as kept until they end.
         self._found_late: weakref.WeakSet[asyncio.Future[Any]] = weakref.WeakSet()
 
     def waiting_for(self, task: Any) -> list["Scope"]:
@@ -63,15 +63,17 @@ class Scopes:
         futures = futures.difference(self.running)
         if any(future in kept.tasks or future in self._found_late for future in futures):
             return True
-        if futures & self._search(waiters.NEWEST_ITEMS):
+        if futures & self._search(waiters.NEWEST_ITEMS).futures:
             return True
         if task.cancelling():  # the usual case after a disconnect, which must not cost a long search
             return False
-        found = futures & self._search(None)
+        search = self._search(waiters.MAX_ITEMS)
+        # It is better to finish a forgotten call than to cancel a kept one.
+        found = futures & search.futures if search.is_complete else futures
         self._found_late.update(found)
         return bool(found)
 
-    def _search(self, max_items: int | None) -> set[asyncio.Future[Any]]:
+    def _search(self, max_items: int) -> waiters.Kept:
         """Returns the futures that the worker keeps. One search serves all calls of a fan-out."""
         if max_items not in self._searches:
             self._searches[max_items] = waiters.kept_by(self._worker, max_items)

@@ -13,10 +13,13 @@ import sys
 from collections import deque
 from collections.abc import Iterable, Iterator
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 #: Items of a collection that a quick search reads. A worker may keep millions, such as a vocabulary.
 NEWEST_ITEMS = 1024
+#: The same for a long search, which blocks the event loop for a few milliseconds.
+MAX_ITEMS = 50_000
+_COLLECTIONS = (dict, list, tuple, deque, set, frozenset)
 
 
 def with_waiters(task: asyncio.Future[Any]) -> set[asyncio.Future[Any]]:
@@ -42,7 +45,13 @@ def awaited_by(task: asyncio.Task[Any]) -> asyncio.Future[Any] | None:
     return getattr(task, "_fut_waiter", None)
 
 
-def kept_by(worker: object, max_items: int | None = None) -> set[asyncio.Future[Any]]:
+class Kept(NamedTuple):
+    futures: set[asyncio.Future[Any]]
+    #: False if a collection has further items.
+    is_complete: bool
+
+
+def kept_by(worker: object, max_items: int = MAX_ITEMS) -> Kept:
     """Returns the futures in the variables of a worker, its class and its module, and in their attributes and items.
 
     `max_items`: limits the search to the newest items of each collection.
@@ -50,9 +59,17 @@ def kept_by(worker: object, max_items: int | None = None) -> set[asyncio.Future[
     owners = (worker, type(worker), sys.modules.get(type(worker).__module__))
     values = [value for owner in owners for value in _attributes(owner)]
     values += [inner for value in values if type(value) is not ModuleType for inner in _attributes(value)]
-    items = [item for value in values for item in _items(value, max_items)]
+    # A dictionary with only texts and numbers is not tracked.
+    collections = [value for value in values if issubclass(type(value), _COLLECTIONS) and gc.is_tracked(value)]
+    is_complete = True
+    items: list[Any] = []
+    for collection in collections:
+        for newest in _newest_items(collection, max_items + 1):
+            is_complete = is_complete and len(newest) <= max_items
+            if any(kind is tuple or issubclass(kind, asyncio.Future) for kind in set(map(type, newest))):
+                items += filter(gc.is_tracked, newest)
     items += [field for item in items if type(item) is tuple for field in item[:4]]  # such as a time and a task
-    return set(filter(_is_future, values + items))
+    return Kept(set(filter(_is_future, values + items)), is_complete)
 
 
 def _is_future(value: object) -> bool:
@@ -79,18 +96,16 @@ def _attributes(owner: object) -> Iterable[Any]:
         return ()
 
 
-def _items(value: Any, max_items: int | None) -> Iterable[Any]:
-    """Omits texts, numbers and other items that the garbage collector does not track, without a loop in Python."""
-    kind = type(value)
-    if not issubclass(kind, (dict, list, tuple, deque, set, frozenset)) or not gc.is_tracked(value):
-        return ()
+def _newest_items(collection: Any, count: int) -> list[list[Any]]:
+    """Returns one list, or for a dictionary its keys and its values."""
+    kind = type(collection)
     with contextlib.suppress(Exception):  # another thread changes it, or a subclass cannot be reversed
         parts: list[Iterator[Any]]
         if issubclass(kind, dict):
-            parts = [reversed(dict.keys(value)), reversed(dict.values(value))]
+            parts = [reversed(dict.keys(collection)), reversed(dict.values(collection))]
         elif issubclass(kind, (set, frozenset)):
-            parts = [iter(value)]
+            parts = [iter(collection)]
         else:
-            parts = [reversed(value)]
-        return [item for part in parts for item in filter(gc.is_tracked, itertools.islice(part, max_items))]
-    return ()
+            parts = [reversed(collection)]
+        return [list(itertools.islice(part, count)) for part in parts]
+    return []
