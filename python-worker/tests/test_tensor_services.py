@@ -14,6 +14,7 @@ from tensor_bodies import HEADER, describe, pack, read
 from tensor_service import Caller, Ensemble, Outer, Plain, Scale
 
 from mosec import ClientError, Server
+from mosec._onnx.providers import _find_libraries
 from mosec._tensors.signature import Signature
 from mosec.testing import TestClient
 from mosec.workers import Onnx
@@ -205,3 +206,13 @@ def test_deploy_and_status_show_the_warnings_of_a_worker(tmp_path: Path) -> None
             assert ["each request in its own call" in line for line in lines] == [True, False]
             assert "runs its model on the CPU" in lines[1]
         assert len(cluster.status()["pipelines"][0]["replicas"][1]["warnings"]) == 2
+
+
+def test_the_cuda_libraries_of_the_node_and_of_the_pipeline_are_found(tmp_path: Path) -> None:
+    names = ["own/nvidia/cudnn/lib/libcudnn.so.9", "node/nvidia/cudnn/lib/libcudnn.so.9"]
+    names += ["node/nvidia/cu13/lib/libcublas.so.13", "node/nvidia/cu13/lib/libcublasLt.so.13"]
+    for name in names:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    found = _find_libraries([str(tmp_path / "own"), str(tmp_path / "node")])
+    assert found == [tmp_path / names[index] for index in (3, 2, 0)]

@@ -25,24 +25,28 @@ _BAD_INPUT = re.compile(
 class Onnx(TensorMixin, Worker):
     """Runs an ONNX file, from which it reads its inputs and outputs. Needs `onnxruntime` or `onnxruntime-gpu`."""
 
-    check_rows = True
-
     def __init__(
         self, file: str | None = None, providers: Sequence[str] | None = None, check_rows: bool | None = None
     ) -> None:
         """`file`: a path in the stage's `model_files`, or any path if it has none. The default is their only `.onnx`
         file. `providers`: the execution providers of ONNX Runtime. The default is CUDA if available, and the CPU.
-        `check_rows`: if false, requests share calls even if their rows affect each other.
+        `check_rows`: if false, requests share calls even if their rows affect each other. If true, the `forward` of a
+        subclass also gets some rows again.
         """
         require("onnxruntime", "Onnx", "onnxruntime")
         import onnxruntime
 
         from mosec._onnx.providers import Providers
 
-        if check_rows is not None:
-            if not isinstance(check_rows, bool):
-                raise TypeError(f"expected true or false as `check_rows`, found {check_rows!r}")
-            self.check_rows = check_rows
+        if not isinstance(check_rows, bool | None):
+            raise TypeError(f"expected true or false as `check_rows`, found {check_rows!r}")
+        if check_rows is None and _sets_check_rows(self):
+            check_rows = self.check_rows
+        if isinstance(self.check_rows, bool):
+            self.check_rows = check_rows is not False
+        self._mosec_is_pure = type(self).forward is Onnx.forward
+        # The `forward` of a subclass may have side effects.
+        self._mosec_repeats_rows = self._mosec_is_pure or check_rows is True
         self._mosec_providers = Providers(providers, worker_label(self))
         self._mosec_providers.load_libraries()
         options = onnxruntime.SessionOptions()
@@ -59,15 +63,18 @@ class Onnx(TensorMixin, Worker):
             fix = "list the model's whole directory in `model_files`"
             raise FileNotFoundError(f"the weights are in a separate file: {fix} ({error})") from None
         self._mosec_providers.check_start(self._session)
+        # A subclass with its own inputs may arrange its rows in any way. So may one that asks for the other check.
+        passes_rows = self._mosec_is_pure or not (self.inputs or self._mosec_repeats_rows)
+        first_axes = {tuple(node.shape[:1]) for node in self._session.get_inputs()}
+        self._mosec_needs_equal_rows = not passes_rows or (len(first_axes) == 1 and first_axes != {(None,)})
         self.inputs = self.inputs or dict(map(_declare, self._session.get_inputs()))
         if not self.outputs:
             # Exporters often guess these shapes, and ONNX Runtime does not enforce them either.
             self.outputs = self._mosec_inferred_outputs = dict(map(_declare, self._session.get_outputs()))
         self._names = [output.name for output in self._session.get_outputs()]
-        self._mosec_is_pure = type(self).forward is Onnx.forward
         self.zero_copy = self.zero_copy or self._mosec_is_pure
-        if self.check_rows and self.max_batch_size > 1:
-            self._mosec_dependence = self._mosec_find_dependence(path)
+        if self.check_rows is True and self.max_batch_size > 1:
+            self._mosec_dependence = self._mosec_find_dependence(path, passes_rows)
             self._mosec_providers.check_call(self._session)
 
     def forward(self, data: Any) -> Any:
@@ -83,8 +90,11 @@ class Onnx(TensorMixin, Worker):
         finally:
             self._mosec_providers.check_call(self._session)
 
-    def _mosec_find_dependence(self, path: str) -> str | None:
-        """Returns the reason why rows of the file could affect each other (ADR 98)."""
+    def _mosec_find_dependence(self, path: str, passes_rows: bool) -> str | None:
+        """Returns the reason why rows of the file could affect each other (ADR 98).
+
+        `passes_rows`: whether the first axis of requests is also that of the file.
+        """
         from mosec._onnx import graph, operators, trial
         from mosec._tensors.signature import Tensor
 
@@ -93,11 +103,13 @@ class Onnx(TensorMixin, Worker):
             return None
         axes = {node.name: node.shape for node in self._session.get_inputs()}
         if reason := operators.find_dependence(model, axes):
+            self._mosec_may_cut = operators.only_share_scales(model, axes)
             return reason
-        if not self._mosec_is_pure:  # a subclass may arrange its rows in any way
+        outputs = [name for name in self.outputs if name in self._names]
+        if not passes_rows or not outputs:
             return None
         inputs = [Tensor("input", name, datatype, list(shape)) for name, (datatype, shape) in self.inputs.items()]
-        rows = trial.Trial(self._session, inputs)
+        rows = trial.Trial(self._session, inputs, outputs)
         if reason := rows.find_dependence():
             return f"{reason} (the inputs have the axes {axes})"
         # An exporter that has traced `squeeze()` with one row declares too few axes.
@@ -106,6 +118,12 @@ class Onnx(TensorMixin, Worker):
             if (rank := rows.ranks.get(name, len(shape))) != len(shape):
                 inferred[name] = datatype, [-1] * rank
         return None
+
+
+def _sets_check_rows(worker: Onnx) -> bool:
+    """Returns whether a subclass has chosen a value. Older classes may use the name for something else."""
+    owners = [worker, *(owner for owner in type(worker).__mro__ if owner is not TensorMixin)]
+    return any("check_rows" in vars(owner) for owner in owners) and isinstance(worker.check_rows, bool)
 
 
 def _find_file(file: str | None) -> str:

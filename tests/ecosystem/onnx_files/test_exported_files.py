@@ -1,6 +1,7 @@
 """Serves files from real exporters to random concurrent clients."""
 
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import numpy as np
 import onnxruntime
@@ -41,7 +42,9 @@ def model(request, tmp_path_factory):
 def test_concurrent_clients_get_what_onnx_runtime_gives_each_alone(model, tmp_path):
     path, make, is_independent = model
     random = np.random.default_rng(0)
-    requests = [make(random, rows) for rows in random.choice([1, 1, 1, 1, 2, 3, 2 * MAX_ROWS + 1], 96)]
+    # The slices of a longer request have their own scales.
+    longest = MAX_ROWS if b"DynamicQuantize" in Path(path).read_bytes() else 2 * MAX_ROWS + 1
+    requests = [make(random, rows) for rows in random.choice([1, 1, 1, 1, 2, 3, longest], 96)]
 
     def send(inputs):
         request, binary = describe(inputs, parameters={"binary_data_output": True})

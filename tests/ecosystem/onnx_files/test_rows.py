@@ -103,6 +103,8 @@ def check(worker, path, batches):
 def test_each_request_gets_the_answer_that_it_gets_alone(write, log_records, name, seed):
     path = write(DEPENDENT[name])
     sizes = [1] if name.startswith("only one row") else [1, 1, 2, 3, 2 * MAX_ROWS + 1]
+    if "DynamicQuantize" in DEPENDENT[name]:
+        sizes = [1, 2, MAX_ROWS]
     check(Batching(path), path, random_batches(seed, sizes))
     assert ["in its own call" in record.getMessage() for record in log_records] == [True]
 
@@ -181,6 +183,8 @@ def test_an_unknown_category_fails_alone(write, log_records):
 
 def test_a_subclass_may_arrange_the_rows_itself(write):
     class Transposing(Batching):
+        check_rows = True
+
         def forward(self, data):
             return {"y": super().forward({"x": data["x"].T})["y"].T}
 
@@ -188,6 +192,58 @@ def test_a_subclass_may_arrange_the_rows_itself(write):
     responses, calls = serve(worker, [{"x": np.float32([[1, 2, 3]])}, {"x": np.float32([[4, 5, 6]])}])
     assert [outputs_of(response)["y"].tolist() for response in responses] == [[[1, 3, 6]], [[4, 9, 15]]]
     assert worker._mosec_dependence is None and len(calls) == 3
+
+
+@pytest.mark.parametrize("graph", [INDEPENDENT["softmax"], DEPENDENT["steps first"]])
+def test_a_subclass_gets_each_row_once_and_keeps_clients_apart(write, graph):
+    class Counting(Batching):
+        rows = 0
+
+        def forward(self, data):
+            self.rows += len(data["x"])
+            return super().forward(data)
+
+    path, batches = write(graph), random_batches(0, [1, 2])
+    worker = Counting(path)
+    check(worker, path, batches)
+    assert worker.rows == sum(len(request["x"]) for batch in batches for request in batch)
+
+
+def test_outputs_that_a_subclass_omits_are_not_checked(write, log_records):
+    class Selecting(Batching):
+        outputs = {"y": ("FP32", [-1, 3])}
+
+    worker = Selecting(write("(float[n, 3] x) => (float[n, 3] y, float[3, n] h) { y = Neg(x)  h = Transpose(x) }"))
+    _, calls = serve(worker, [{"x": np.ones((1, 3), np.float32)}] * 3)
+    assert calls[0] == 3 and not log_records
+
+
+def test_a_long_request_to_a_quantized_file_is_still_cut(write):
+    long, short = ({"x": np.ones((rows, 3), np.float32)} for rows in (2 * MAX_ROWS + 1, 1))
+    responses, calls = serve(Batching(write(DEPENDENT["dynamic quantization"])), [long, short])
+    assert sorted(calls) == [1, 1, MAX_ROWS, MAX_ROWS]
+    assert sorted(len(outputs_of(response)["y"]) for response in responses) == [1, 2 * MAX_ROWS + 1]
+
+
+def test_inputs_whose_axes_have_one_name_need_the_same_rows(write):
+    worker = Batching(write("(float[n, 3] x, float[n, 3] mask) => (float[n, 3] y) { y = Mul(x, mask) }"))
+    (response,), _ = serve(worker, [{"x": np.ones((2, 3), np.float32), "mask": np.ones((1, 3), np.float32)}])
+    assert response[0] == errors.BAD_REQUEST
+
+
+@pytest.mark.parametrize("ties", [1, 2])
+def test_one_other_class_counts_as_rounding(write, log_records, ties):
+    worker = Batching(write(INDEPENDENT["labels"]))
+    run, left = worker._session.run, [True] * ties
+
+    def round_differently(names, inputs):
+        (labels,) = run(names, inputs)
+        return [labels + 1 if len(labels) > 1 and left and left.pop() else labels]
+
+    worker._session.run = round_differently
+    responses, _ = serve(worker, *[[{"x": np.float32([[1, 0, 0]])}, {"x": np.float32([[0, 1, 0]])}]] * 3)
+    assert [outputs_of(response)["y"].item() for response in responses] == [0, 1] * 3
+    assert len(log_records) == ties - 1
 
 
 def test_the_check_can_be_turned_off(write, log_records):

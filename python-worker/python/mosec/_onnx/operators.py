@@ -1,6 +1,6 @@
 """Finds operators through which rows affect each other only for some values, so that a trial can miss them. Pure."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from mosec._onnx.graph import Graph, Model, Node
 
@@ -29,28 +29,40 @@ _DECIDING_INPUTS = {
 # The number of inputs whose values an operator reads, if it needs only the shape or type of the others.
 _READ_INPUTS = {"Shape": 0, "Size": 0, "SequenceLength": 0, "EyeLike": 0, "CastLike": 1}
 
+_ProblemFinder = Callable[[Node, list[bool]], str | None]
+
 
 def find_dependence(model: Model, inputs: Iterable[str]) -> str | None:
     """Returns the reason why rows may affect each other. `inputs`: the names of the tensors that clients send."""
-    return _follow(model, model.graph, set(inputs))
+    return _follow(model, model.graph, set(inputs), _find_problem)
 
 
-def _follow(model: Model, graph: Graph, data: set[str]) -> str | None:
+def only_share_scales(model: Model, inputs: Iterable[str]) -> bool:
+    """Returns whether dynamic quantization is the only reason. Slices of a request then differ only by its rounding."""
+
+    def find_other_problem(node: Node, reads_data: list[bool]) -> str | None:
+        is_scale = node.operator in ("DynamicQuantizeLinear", "DynamicQuantizeMatMul")
+        return None if is_scale else _find_problem(node, reads_data)
+
+    return _follow(model, model.graph, set(inputs), find_other_problem) is None
+
+
+def _follow(model: Model, graph: Graph, data: set[str], find_problem: _ProblemFinder) -> str | None:
     """Adds to `data` each tensor that depends on the values in it, until an operator has a problem."""
     for node in graph.nodes:
         reads_data = [name in data for name in node.inputs[: _READ_INPUTS.get(node.operator)]]
-        if problem := _find_problem(node, reads_data):
+        if problem := find_problem(node, reads_data):
             return f"the operator {node.operator} {problem}"
         gives_data = any(reads_data)
         if function := model.functions.get((node.domain, node.operator)):
             arguments = {name for name, is_data in zip(function.inputs, reads_data, strict=False) if is_data}
-            if reason := _follow(model, function, arguments):
+            if reason := _follow(model, function, arguments, find_problem):
                 return reason
         for body in node.bodies:
             # A body also sees the tensors around it. Its inputs correspond to the last ones of the node.
             pairs = zip(reversed(body.inputs), reversed(reads_data), strict=False)
             data.update(name for name, is_data in pairs if is_data)
-            if reason := _follow(model, body, data):
+            if reason := _follow(model, body, data, find_problem):
                 return reason
             if node.operator == "Loop" and body.outputs[0] in data:
                 return "the operator Loop ends by the values of all rows"

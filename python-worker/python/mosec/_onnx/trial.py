@@ -20,9 +20,11 @@ _LARGE = 1000
 
 
 class Trial:
-    def __init__(self, session: Any, inputs: list[Tensor]) -> None:
+    def __init__(self, session: Any, inputs: list[Tensor], outputs: list[str]) -> None:
+        """`outputs`: the names of those that clients get."""
         self._session = session
         self._inputs = inputs
+        self._outputs = outputs
         self._random = np.random.default_rng(0)
         #: The number of axes of each output for several rows. Empty unless the trial has passed.
         self.ranks: dict[str, int] = {}
@@ -66,9 +68,8 @@ class Trial:
         """Returns `None` if the model rejects the inputs."""
         options = onnxruntime.RunOptions()
         options.log_severity_level = 4  # such errors say nothing about the requests of clients
-        names = [output.name for output in self._session.get_outputs()]
         try:
-            return dict(zip(names, self._session.run(names, inputs, options), strict=True))
+            return dict(zip(self._outputs, self._session.run(self._outputs, inputs, options), strict=True))
         except Exception:
             return None
 

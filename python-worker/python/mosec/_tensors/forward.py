@@ -37,7 +37,7 @@ class TensorForward(Forward):
         self._has_warned_of_rows = False
         self.row_check = RowCheck(self._run, worker_label(worker)) if self.signature.checks_rows else None
         if self.row_check and (reason := getattr(worker, "_mosec_dependence", None)):
-            self.row_check.separate(reason)
+            self.row_check.separate(reason, getattr(worker, "_mosec_may_cut", False))
 
     def decode_body(self, flags: int, header_lines: bytes, body: memoryview) -> TensorRequest | bytes:
         """Returns the response if the client asks for a description of the model."""
@@ -53,7 +53,7 @@ class TensorForward(Forward):
         return request
 
     def slices_of(self, request: TensorRequest) -> list[TensorRequest]:
-        if self.row_check and self.row_check.is_dependent:
+        if self.row_check and self.row_check.runs_requests_whole:
             return [request]
         return request.slices(self.signature.max_rows)
 

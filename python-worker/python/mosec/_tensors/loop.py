@@ -25,7 +25,8 @@ class TensorLoop(BatchLoop):
         # A repetition cannot be noticed if `forward` only runs a model file.
         may_repeat = may_repeat or getattr(worker, "_mosec_is_pure", False)
         if forward.row_check:
-            forward.row_check.may_repeat = may_repeat
+            forward.row_check.may_repeat = may_repeat and getattr(worker, "_mosec_repeats_rows", True)
+            forward.row_check.timeout = timeout
         super().__init__(channel, worker, forward, timeout, may_repeat, TensorBatchCodec(channel, worker, forward))
         channel.enable_views()
 

@@ -148,7 +148,9 @@ class Decoder:
     def _create_head(self, shapes: dict[str, tuple[int, ...]], parameters: dict[str, Any]) -> Head:
         max_rows, key = self._signature.max_rows, repr(sorted(parameters.items()))
         rows = next(iter(shapes.values()))[0] if max_rows and shapes else 1
-        if self._signature.checks_rows and self._has_other_first_axes(shapes, rows):
+        if not self._signature.needs_equal_rows and self._has_other_first_axes(shapes, rows):
+            if (longest := max(shape[0] for shape in shapes.values())) > self._row_limit:
+                raise ClientError(f"expected at most {self._row_limit} rows for each input, found {longest}")
             return Head(1, key + repr(sorted(shapes.items())), MappingProxyType(parameters), has_rows=False)
         for name, tensor in self._signature.inputs.items():
             if (shape := shapes.get(name)) is None:

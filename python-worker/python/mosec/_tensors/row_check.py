@@ -1,5 +1,7 @@
 """Hot path. Lets the requests of a worker with `check_rows` share calls, until rows affect each other (ADR 98)."""
 
+import math
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -24,13 +26,19 @@ class RowCheck:
         self._label = label
         self._schedule = _Schedule()
         self._has_passed = False
-        #: Set for good when rows could affect each other. Each request then runs whole, in its own call.
-        self.is_dependent = False
+        self._has_seen_tie = False
+        # Set for good when rows could affect each other. Requests then share no calls.
+        self._is_dependent = False
+        #: Whether requests are no longer cut into slices.
+        self.runs_requests_whole = False
+        #: The time limit of `forward`, which includes the checks.
+        self.timeout = math.inf
         #: Whether `forward` may get a row again.
         self.may_repeat = True
 
-    def separate(self, reason: str) -> None:
-        self.is_dependent = True
+    def separate(self, reason: str, may_cut: bool = False) -> None:
+        self._is_dependent = True
+        self.runs_requests_whole = not may_cut
         _status.warn(
             self._label,
             f"runs each request in its own call, because rows could affect each other: {reason}. Remove "
@@ -38,7 +46,7 @@ class RowCheck:
         )
 
     def call(self, requests: list[TensorRequest], contexts: list[Any]) -> Results:
-        if self.is_dependent or not requests[0].head.has_rows:
+        if self._is_dependent or not requests[0].head.has_rows:
             return self._run_separately(requests, contexts)
         if len(requests) == 1 and requests[0].whole is None:
             return self._run_alone(requests[0], contexts[0])
@@ -53,6 +61,7 @@ class RowCheck:
 
     def _run_together(self, requests: list[TensorRequest], contexts: list[Any]) -> Results:
         """Runs several requests or slices in one call, and again separately if its outputs cannot be trusted."""
+        started_at = time.monotonic()
         try:
             outputs = self._run(requests, contexts)
         except Exception as error:
@@ -63,10 +72,16 @@ class RowCheck:
             return results
         rows = sum(request.rows for request in requests)
         reason = comparison.find_wrong_count(outputs, rows)
-        if not reason and rows > 1 and self.may_repeat and self._schedule.is_due(requests, rows):
+        # Each of the two rows can take as long as the whole call.
+        has_time = time.monotonic() - started_at < self.timeout / 4
+        if not reason and rows > 1 and self.may_repeat and has_time and self._schedule.is_due(requests, rows):
             outputs = _copy(outputs)
-            reason = self._compare_ends(requests, contexts, outputs)
+            reason, may_be_tie = self._compare_ends(requests, contexts, outputs)
             self._has_passed = not reason
+            if may_be_tie and not self._has_seen_tie:
+                self._has_seen_tie = True
+                self._schedule = _Schedule()
+                return self._run_separately(requests, contexts)
         if not reason:
             return divide(requests, outputs)
         self.separate(reason)
@@ -74,25 +89,37 @@ class RowCheck:
             raise errors.ServerError(reason)
         return self._run_separately(requests, contexts)
 
-    def _compare_ends(self, requests: list[TensorRequest], contexts: list[Any], outputs: Arrays) -> str | None:
-        """Runs the first and the last row of a call alone, and describes a difference from their `outputs`."""
+    def _compare_ends(
+        self, requests: list[TensorRequest], contexts: list[Any], outputs: Arrays
+    ) -> tuple[str | None, bool]:
+        """Runs the first and the last row of a call alone, and describes a difference from their `outputs`.
+
+        Also returns whether the floats of this row are equal, because rounding can decide between two close classes.
+        """
         first = requests[0].cut(0, 1)
         last = requests[-1].cut(requests[-1].rows - 1, requests[-1].rows)
+        floats = {name: array for name, array in outputs.items() if array.dtype.kind == "f"}
         for row, context, place in ((first, contexts[0], slice(1)), (last, contexts[-1], slice(-1, None))):
             try:
                 alone = self._run([row], [context])
             except Exception as error:
                 if _is_of_machine(error):
                     raise
-                return f"a row that succeeds in a batch has failed alone ({errors.summarize(error)})"
+                return f"a row that succeeds in a batch has failed alone ({errors.summarize(error)})", False
             if reason := comparison.find_difference(outputs, place, alone, comparison.OTHER_SIZE):
-                return reason
-        return None
+                has_same_shapes = all(array[place].size == alone[name].size for name, array in outputs.items())
+                has_same_floats = not comparison.find_difference(floats, place, alone, comparison.OTHER_SIZE)
+                return reason, has_same_shapes and has_same_floats
+        return None, False
 
     def _run_separately(self, requests: list[TensorRequest], contexts: list[Any]) -> Results:
-        """Calls `forward` for each request. The first slice of a request runs all of it."""
+        """Calls `forward` for each request. The first slice of a request runs all of it, unless it may be cut."""
         results = []
+        may_cut = self._is_dependent and not self.runs_requests_whole
         for request, context in zip(requests, contexts, strict=True):
+            if may_cut and request.whole is not None:
+                results += divide([request], self._run([request], [context]))
+                continue
             whole = request if request.whole is None else request.whole
             if whole.outputs is None:
                 whole.outputs = _copy(self._run([whole], [context]))

@@ -58,6 +58,8 @@ class Signature:
         #: Zero if the tensors have no axis of rows.
         self.max_rows: int = worker.max_batch_size if worker.max_batch_size > 1 else 0
         self.checks_rows = self.max_rows > 0 and worker.check_rows is True  # older classes may use this name
+        #: Whether all inputs of a request must have the same first axis.
+        self.needs_equal_rows: bool = not self.checks_rows or getattr(worker, "_mosec_needs_equal_rows", False)
         self.inputs, self.outputs = self._read(worker, "input"), self._read(worker, "output")
 
     def metadata(self, model: str) -> dict[str, Any]:
