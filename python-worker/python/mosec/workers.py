@@ -95,13 +95,15 @@ class Onnx(TensorMixin, Worker):
 
         `passes_rows`: whether the first axis of requests is also that of the file.
         """
-        from mosec._onnx import graph, operators, trial
+        from mosec._onnx import first_axis, graph, operators, trial
         from mosec._tensors.signature import Tensor
 
         model = graph.read_model(path)
         if model is None:  # with unknown operators, made-up values could decide how much memory the trial takes
             return None
         axes = {node.name: node.shape for node in self._session.get_inputs()}
+        if passes_rows and (reason := first_axis.find_dependence(model.graph, axes)):
+            return reason
         if reason := operators.find_dependence(model, axes):
             self._mosec_may_cut = operators.only_share_scales(model, axes)
             return reason

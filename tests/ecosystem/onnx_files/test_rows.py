@@ -125,6 +125,22 @@ def test_checks_take_a_falling_share_of_the_work(write, is_varied):
     assert sum(calls) < 1.01 * 500 * MAX_ROWS
 
 
+@pytest.mark.parametrize(
+    ("constants", "operator"),
+    [
+        ("", "other = ReduceMax<axes = [0]>(z)"),
+        ("", "other = Softmax<axis = 0>(z)"),
+        ("", "axes = Constant<value_ints = [1, 0]>()  other = ReduceSum(z, axes)"),
+        ("", "axes = Constant<value = int64[1] {0}>()  other = ReduceSum(z, axes)"),
+        ("<int32 axis = {0}>", "other = CumSum(z, axis)"),
+    ],
+)
+def test_an_effect_that_needs_a_rare_value_is_found_at_the_start(write, constants, operator):
+    missing = "missing = Constant<value_float = -999.0>()  is_missing = Equal(x, missing)  z = Relu(x)"
+    worker = Batching(write(f"{SAME} {constants} {{ {missing}  {operator}  y = Where(is_missing, other, x) }}"))
+    assert "combines the values of all rows" in worker._mosec_dependence
+
+
 def test_equal_requests_do_not_use_up_the_checks(write):
     path = write(f"{PICKY_SAME} {{ {PICKY}  mean = ReduceMean<axes = [0]>(z)  y = Sub(z, mean) }}")
     ones, twos = ({"x": np.full((1, 3), value, np.float32)} for value in (1, 2))
