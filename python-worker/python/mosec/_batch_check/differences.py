@@ -14,6 +14,9 @@ Field = tuple[str, ...]
 MISSING: Any = object()
 # The smallest normal number of float16. Smaller ones have few digits.
 _MIN_SCALE = 2.0**-14
+# A short array may hold numbers of several kinds. One that is always this many times smaller has its own scale.
+_MAX_MIXED_LENGTH = 16
+_OTHER_KIND_FACTOR = 20
 
 
 class Difference(NamedTuple):
@@ -33,10 +36,15 @@ class Scales:
 
     def __init__(self, values: Iterable[Any]) -> None:
         sizes: dict[Place, list[float]] = defaultdict(list)
+        # The largest size at each last index of an array.
+        self._columns: dict[Place, dict[int, float]] = defaultdict(dict)
         for value in values:
             for place, leaf in leaves(value):
                 if type(leaf) is float and leaf != 0:
                     sizes[_array_of(place)].append(abs(leaf))
+                    if place and isinstance(column := place[-1], int):
+                        columns = self._columns[_array_of(place)]
+                        columns[column] = max(columns.get(column, 0.0), abs(leaf))
         self._typical = {array: sorted(numbers)[(len(numbers) - 1) * 3 // 4] for array, numbers in sizes.items()}
 
     def differences(self, expected: Any, found: Any, place: Place = ()) -> Iterator[Difference]:
@@ -62,8 +70,16 @@ class Scales:
         # Two integers must be equal, because they may be classes or tokens.
         if {type(expected), type(found)} not in ({float}, {float, int}):
             return math.inf
+        return float(abs(expected - found) / max(abs(expected), abs(found), self._scale(place), _MIN_SCALE))
+
+    def _scale(self, place: Place) -> float:
         typical = self._typical.get(_array_of(place), 0.0)
-        return float(abs(expected - found) / max(abs(expected), abs(found), typical, _MIN_SCALE))
+        columns = self._columns.get(_array_of(place), {})
+        if place and isinstance(place[-1], int) and len(columns) <= _MAX_MIXED_LENGTH:
+            largest = columns.get(place[-1], typical)
+            if largest * _OTHER_KIND_FACTOR < typical:
+                return largest
+        return typical
 
 
 def leaves(value: Any, place: Place = ()) -> Iterator[tuple[Place, Any]]:

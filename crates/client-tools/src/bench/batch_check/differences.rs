@@ -7,6 +7,9 @@ use serde_json::Value;
 
 /// The smallest normal number of float16. Smaller ones have few digits.
 const MIN_SCALE: f64 = 1.0 / 16384.0;
+/// A short array may hold numbers of several kinds. One that is always this many times smaller has its own scale.
+const MAX_MIXED_LENGTH: usize = 16;
+const OTHER_KIND_FACTOR: f64 = 20.0;
 
 /// One of the keys and indexes that lead to a value in an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -35,15 +38,26 @@ pub(super) struct Difference<'a> {
 #[derive(Default)]
 pub(super) struct Scales<'a> {
     typical: HashMap<Vec<Step<'a>>, f64>,
+    /// The largest size at each last index of an array.
+    columns: HashMap<Vec<Step<'a>>, HashMap<usize, f64>>,
 }
 
 impl<'a> Scales<'a> {
     pub(super) fn new(values: &[&'a Value]) -> Self {
         let mut sizes: HashMap<_, Vec<f64>> = HashMap::new();
+        let mut columns: HashMap<_, HashMap<usize, f64>> = HashMap::new();
         for value in values {
             visit_leaves(value, &mut Vec::new(), &mut |place, leaf| {
                 if let Some(number) = leaf.as_f64().filter(|&number| leaf.is_f64() && number != 0.0) {
                     let array = array_of(place).to_vec();
+                    if let Some(&Step::Index(column)) = place.last() {
+                        let largest = columns
+                            .entry(array.clone())
+                            .or_default()
+                            .entry(column)
+                            .or_default();
+                        *largest = largest.max(number.abs());
+                    }
                     sizes.entry(array).or_default().push(number.abs());
                 }
             });
@@ -53,7 +67,7 @@ impl<'a> Scales<'a> {
             numbers.sort_by(f64::total_cmp);
             typical.insert(array, numbers[(numbers.len() - 1) * 3 / 4]);
         }
-        Self { typical }
+        Self { typical, columns }
     }
 
     /// Calls `visit` for each place with unequal values, until it breaks.
@@ -130,11 +144,23 @@ impl<'a> Scales<'a> {
         let has_float = expected.is_some_and(Value::is_f64) || found.is_some_and(Value::is_f64);
         match (expected.and_then(Value::as_f64), found.and_then(Value::as_f64)) {
             (Some(left), Some(right)) if has_float => {
-                let typical = self.typical.get(array_of(place)).copied().unwrap_or(0.0);
-                (left - right).abs() / left.abs().max(right.abs()).max(typical).max(MIN_SCALE)
+                (left - right).abs() / left.abs().max(right.abs()).max(self.scale(place)).max(MIN_SCALE)
             }
             _ => f64::INFINITY,
         }
+    }
+
+    fn scale(&self, place: &[Step<'a>]) -> f64 {
+        let typical = self.typical.get(array_of(place)).copied().unwrap_or(0.0);
+        if let Some(Step::Index(column)) = place.last()
+            && let Some(columns) = self.columns.get(array_of(place))
+            && columns.len() <= MAX_MIXED_LENGTH
+            && let Some(&largest) = columns.get(column)
+            && largest * OTHER_KIND_FACTOR < typical
+        {
+            return largest;
+        }
+        typical
     }
 }
 
