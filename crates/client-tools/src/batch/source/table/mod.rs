@@ -219,6 +219,18 @@ impl Table {
                 .constants
                 .extend(json.map(|json| format!("{}:{json}", Value::from(name.as_str()))));
         }
+        for field in schema
+            .fields
+            .keys()
+            .filter(|field| !taken.contains(field.as_str()))
+        {
+            let mut unknown = taken.iter().filter(|name| !schema.fields.contains_key(**name));
+            if let Some(name) = unknown.find(|name| is_misspelling(name, field)) {
+                notes.push(format!(
+                    "warning: the route has no field {name:?}, and no column has its field {field:?}: rename the column if it is meant for that"
+                ));
+            }
+        }
         match schema.required().find(|name| !taken.contains(name)) {
             Some(name) => bail!(
                 "the route requires {name:?}, but the header on line {} has only {}: rename a column, or add --field {name}=VALUE",
@@ -304,4 +316,9 @@ impl Table {
         }
         Ok(format!("{{{}}}", members.join(",")))
     }
+}
+
+/// Short names such as `x1` and `x2` are often similar without a mistake.
+fn is_misspelling(column: &str, field: &str) -> bool {
+    field.len() >= 4 && strsim::osa_distance(&column.to_lowercase(), &field.to_lowercase()) == 1
 }

@@ -421,3 +421,20 @@ fn the_schema_of_an_older_journal_gives_the_same_requests() {
         r#"{"v":"5"}"#
     );
 }
+
+#[test]
+fn a_column_that_almost_has_the_name_of_a_missing_field_is_named() {
+    check(
+        &products(),
+        &[
+            (
+                "in.csv",
+                "text,prices\na,1",
+                "'prices'",
+                "no column has its field 'price'",
+            ),
+            ("in.csv", "text,prices,price\na,1,2", "'price':2", ""),
+            ("in.csv", "text,tag\na,b", "'tag'", ""),
+        ],
+    );
+}
