@@ -106,6 +106,23 @@ pub fn detect_devices() -> Vec<Device> {
     devices
 }
 
+/// Returns the GPUs in a value of `CUDA_VISIBLE_DEVICES` with their numbers, or none if that is uncertain. Blocks.
+pub(crate) fn devices_in(list: &str, order: Option<&str>) -> Vec<(u32, Device)> {
+    let Some(found) = LIBRARY.as_ref().and_then(|nvml| driver::scan(nvml).ok()) else {
+        return Vec::new();
+    };
+    let variables = VisibilityVariables {
+        cuda: Some(list.to_owned()),
+        container: None,
+        has_bus_order: order == Some(naming::BUS_ORDER),
+    };
+    let (devices, warnings) = visible::select(&found, &variables);
+    let listed = (0..)
+        .zip(devices)
+        .filter(|(_, device)| device.is_usable() && warnings.is_empty());
+    listed.collect()
+}
+
 /// Returns the latest version of CUDA that the NVIDIA driver supports. `None` without a driver. Blocks.
 pub(crate) fn cuda_version() -> Option<String> {
     driver::cuda_version(&Nvml::init().ok()?)

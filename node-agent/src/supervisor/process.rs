@@ -184,6 +184,8 @@ pub(crate) struct Process {
     socket_dir: PathBuf,
     /// The directory in which the process starts, and its script.
     pub(super) source: PythonSource,
+    /// The directory with its `model_files`, if the agent has copied them.
+    pub(super) models_dir: Option<PathBuf>,
     _metrics_socket: Option<MetricsSocket>,
     pub(super) is_killed_by_agent: bool,
     /// Hides its secrets.
@@ -330,6 +332,7 @@ impl Process {
             guarded,
             socket_dir,
             source: inputs.code.source.clone(),
+            models_dir: inputs.models.view.as_ref().map(|view| view.dir()),
             _metrics_socket: metrics_socket,
             is_killed_by_agent: false,
             mask: inputs.secrets.mask.clone(),

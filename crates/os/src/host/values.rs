@@ -15,7 +15,10 @@ pub enum FileAction {
     /// The file was created, truncated or written.
     Modified,
     ClosedAfterWriting,
+    /// A file was read, or a directory was listed.
     ClosedAfterReading,
+    /// Another file has got the name, or the entry is a directory that was deleted.
+    Replaced,
     /// The entry is a new directory.
     DirectoryCreated,
     /// The watched directory itself was deleted or removed from the watch. The event has no name.

@@ -30,6 +30,7 @@ impl DirectoryWatch {
     /// Adds a directory without its subdirectories, and returns its number. Does not follow a link.
     pub fn add(&self, directory: &Path) -> io::Result<i32> {
         let events = WatchFlags::MODIFY | WatchFlags::CLOSE | WatchFlags::CREATE;
+        let events = events | WatchFlags::MOVED_TO | WatchFlags::DELETE;
         let flags = events | WatchFlags::ONLYDIR | WatchFlags::DONT_FOLLOW;
         Ok(inotify::add_watch(&self.0, directory, flags)?)
     }
@@ -72,18 +73,16 @@ impl DirectoryWatch {
 }
 
 fn action_of(flags: ReadFlags) -> Option<FileAction> {
-    if flags.contains(ReadFlags::IGNORED) {
-        Some(FileAction::WatchEnded)
-    } else if flags.contains(ReadFlags::ISDIR) {
-        flags
-            .contains(ReadFlags::CREATE)
-            .then_some(FileAction::DirectoryCreated)
-    } else if flags.contains(ReadFlags::CLOSE_WRITE) {
-        Some(FileAction::ClosedAfterWriting)
-    } else if flags.contains(ReadFlags::CLOSE_NOWRITE) {
-        Some(FileAction::ClosedAfterReading)
-    } else {
-        let is_modified = flags.intersects(ReadFlags::MODIFY | ReadFlags::CREATE);
-        is_modified.then_some(FileAction::Modified)
-    }
+    let actions = [
+        (ReadFlags::IGNORED, FileAction::WatchEnded),
+        (ReadFlags::ISDIR | ReadFlags::CREATE, FileAction::DirectoryCreated),
+        (ReadFlags::ISDIR | ReadFlags::DELETE, FileAction::Replaced),
+        (ReadFlags::MOVED_TO, FileAction::Replaced),
+        (ReadFlags::CLOSE_WRITE, FileAction::ClosedAfterWriting),
+        (ReadFlags::CLOSE_NOWRITE, FileAction::ClosedAfterReading),
+        (ReadFlags::CREATE, FileAction::Modified),
+        (ReadFlags::MODIFY, FileAction::Modified),
+    ];
+    let found = actions.into_iter().find(|&(needed, _)| flags.contains(needed));
+    found.map(|(_, action)| action)
 }

@@ -1,10 +1,10 @@
 //! The thread that follows the events of files, and reads the counts of the replicas right after a write.
 
 use std::collections::{HashMap, HashSet};
-use std::ffi::OsString;
 use std::io::{ErrorKind, Read as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use mosec_os::host::{DirectoryWatch, FileAction, FileEvent};
@@ -25,13 +25,10 @@ const MAX_READING_TIME: Duration = Duration::from_secs(1);
 /// Between examinations, events are collected for this time, so that they rarely wake the thread.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The number of a directory, and a name in it.
-type FileKey = (i32, OsString);
-
 struct Examiner {
     members: Members,
     directories: WatchedDirectories,
-    files: HashMap<FileKey, FileHistory>,
+    files: HashMap<PathBuf, FileHistory>,
     /// The number of writes of all files.
     all_writes: u64,
     counts: CountReader,
@@ -43,7 +40,7 @@ struct Examination {
     began_at: Instant,
     reading_time: Duration,
     /// The suspicious files that were written in it.
-    files: HashSet<FileKey>,
+    files: HashSet<PathBuf>,
 }
 
 /// Runs until `changes` is closed. It gets a byte when the members have changed, and must not block.
@@ -94,11 +91,8 @@ impl Examiner {
         let mut has_changes = false;
         for event in events {
             self.directories.apply(&event);
-            has_changes |= matches!(
-                event.action,
-                FileAction::Modified | FileAction::ClosedAfterWriting
-            );
-            self.record(event);
+            has_changes |= event.action != FileAction::ClosedAfterReading;
+            self.record(&event);
         }
         if self.files.len() > MAX_FILES {
             self.files.clear();
@@ -116,30 +110,34 @@ impl Examiner {
         let examined = examination.files.clone();
         let later = self.directories.watch.read();
         for event in later.iter().filter(|event| event.action == FileAction::Modified) {
-            self.record(event.clone());
+            self.record(event);
         }
-        for key in &examined {
-            self.attribute(key, &counts);
+        for path in &examined {
+            self.attribute(path, &counts);
         }
         later
     }
 
-    fn record(&mut self, event: FileEvent) {
-        let key = (event.directory, event.name);
+    fn record(&mut self, event: &FileEvent) {
+        let Some(directory) = self.directories.path_of(event.directory) else {
+            return;
+        };
+        let path = directory.join(&event.name);
         match event.action {
-            FileAction::Modified => drop(self.files.entry(key).and_modify(FileHistory::record_change)),
+            FileAction::Modified => drop(self.files.entry(path).and_modify(FileHistory::record_change)),
             FileAction::ClosedAfterReading => {
-                drop(self.files.entry(key).and_modify(FileHistory::record_read))
+                drop(self.files.entry(path).and_modify(FileHistory::record_read))
             }
-            FileAction::ClosedAfterWriting => self.record_write(key),
+            FileAction::ClosedAfterWriting => self.record_write(path, FileHistory::record_write),
+            FileAction::Replaced => self.record_write(path, FileHistory::record_replacement),
             FileAction::DirectoryCreated | FileAction::WatchEnded => {}
         }
     }
 
-    fn record_write(&mut self, key: FileKey) {
+    fn record_write(&mut self, path: PathBuf, record: fn(&mut FileHistory)) {
         self.all_writes += 1;
-        let history = self.files.entry(key.clone()).or_default();
-        history.record_write();
+        let history = self.files.entry(path.clone()).or_default();
+        record(history);
         if !history.is_suspicious() {
             return;
         }
@@ -150,21 +148,18 @@ impl Examiner {
             reading_time: Duration::ZERO,
             files: HashSet::new(),
         });
-        if examination.files.len() < MAX_EXAMINED && examination.files.insert(key) {
+        if examination.files.len() < MAX_EXAMINED && examination.files.insert(path) {
             history.forget_counts();
         }
     }
 
-    fn attribute(&mut self, key: &FileKey, counts: &WrittenBytes) {
-        let (directory, name) = key;
-        let Some(history) = self.files.get_mut(key) else {
+    fn attribute(&mut self, path: &Path, counts: &WrittenBytes) {
+        let Some(history) = self.files.get_mut(path) else {
             return;
         };
         history.attribute(counts, self.all_writes);
-        if let Some(path) = self.directories.path_of(*directory) {
-            for pid in history.several_writers() {
-                self.members.report(pid, &path.join(name));
-            }
+        for pid in history.several_writers() {
+            self.members.report(pid, path);
         }
     }
 }

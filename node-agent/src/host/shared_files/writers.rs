@@ -20,13 +20,15 @@ pub(super) struct FileHistory {
     was_read: bool,
     /// Whether a write has begun, but not ended.
     is_changing: bool,
-    before: Option<Snapshot>,
+    /// Whether the last write was that of another name, whose bytes may already have been counted.
+    is_replaced: bool,
+    before: Option<CountsBetweenWrites>,
     attributed: BTreeMap<u32, u32>,
 }
 
 /// The state at a moment between two writes of a file.
 #[derive(Debug)]
-struct Snapshot {
+struct CountsBetweenWrites {
     counts: WrittenBytes,
     writes: u32,
     all_writes: u64,
@@ -40,7 +42,14 @@ impl FileHistory {
     /// Records that a writer has closed the file.
     pub(super) fn record_write(&mut self) {
         self.is_changing = false;
+        self.is_replaced = false;
         self.writes = self.writes.saturating_add(1);
+    }
+
+    /// Records that another file was moved to the name, or that a directory was deleted with its files.
+    pub(super) fn record_replacement(&mut self) {
+        self.record_write();
+        self.is_replaced = true;
     }
 
     pub(super) fn record_read(&mut self) {
@@ -64,7 +73,7 @@ impl FileHistory {
         if self.is_changing {
             return;
         }
-        let now = Snapshot {
+        let now = CountsBetweenWrites {
             counts: counts.clone(),
             writes: self.writes,
             all_writes,
@@ -83,7 +92,7 @@ impl FileHistory {
         let are_equal = grown.windows(2).all(|pair| pair[0].1 == pair[1].1);
         // Replicas with the same work often write at the same moment.
         let have_one_write_each = is_only_file && are_equal && grown.len() as u64 == writes;
-        if grown.is_empty() {
+        if grown.is_empty() && !self.is_replaced {
             // Another program writes the file, or the kernel does not count these writes.
             self.attributed.clear();
         } else if grown.len() == 1 || have_one_write_each {

@@ -11,7 +11,7 @@ const SOURCE_DEPTH: usize = 4;
 const TEMP_DEPTH: usize = 1;
 
 impl Run<'_> {
-    /// Watches the source directory and the temporary directory of a worker, until the result is dropped.
+    /// Watches the directories with the code, models and temporary files of a worker, until the result is dropped.
     pub(super) fn watch_files(&self) -> Option<SharedFilesGuard> {
         let source_dir = PathBuf::from(&self.process.source.dir);
         let script = self.process.source.main.as_deref().map(Path::new);
@@ -19,7 +19,11 @@ impl Run<'_> {
             .filter(|script| script.is_absolute())
             .and_then(Path::parent);
         let mut roots = BTreeSet::new();
-        for path in other_dir.into_iter().chain([source_dir.as_path()]) {
+        let models_dir = self.process.models_dir.as_deref();
+        for path in [Some(source_dir.as_path()), other_dir, models_dir]
+            .into_iter()
+            .flatten()
+        {
             roots.insert(WatchedRoot {
                 path: path.to_owned(),
                 depth: SOURCE_DEPTH,
@@ -53,7 +57,7 @@ fn describe(name: &Path, has_private_directory: bool) -> String {
         (true, _) => "",
     };
     format!(
-        "writes the file {name:?}, and so does another replica. A client can get the data of another: use a new name \
-         for each request{other_fix}"
+        "writes {name:?}, and so does another replica. If it has the data of a request, another client can get them: use \
+         a new name for each request{other_fix}"
     )
 }

@@ -5,18 +5,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_os::host;
+use mosec_types::resources::VISIBLE_DEVICES;
 use mosec_types::worker::describe_unused_gpus;
 use rustix::process::Pid;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Run;
-use crate::gpus::{Device, ProcessOwner};
+use crate::gpus::{self, DEVICE_ORDER, Device, ProcessOwner};
 use crate::pool::worker::Worker;
 use crate::supervisor::replica::Replica;
 
 /// Interval of the checks while a replica has requests. A program that it starts for one request needs longer for CUDA.
 const INTERVAL: Duration = Duration::from_millis(250);
+/// The same without requests, while the replica has a warning.
+const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum time for which a slow driver delays a replica that has run its examples.
 const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -24,13 +27,13 @@ impl Run<'_> {
     /// Begins to watch the GPUs of a worker that is about to be ready. Examples count as requests, so `deploy` sees the
     /// result for them.
     pub(super) async fn watch_gpus(&mut self, has_run_examples: bool) {
-        let Some(pid) = self.process.pid().filter(|_| !self.replica.gpus.is_empty()) else {
+        let Some(pid) = self.process.pid().filter(|_| self.replica.stage.needs.gpus > 0) else {
             return;
         };
         let mut watch = GpuWatch {
             replica: self.replica.clone(),
             pid,
-            unused: self.replica.gpus.clone(),
+            unused: None,
             published: Vec::new(),
         };
         if has_run_examples {
@@ -44,8 +47,9 @@ impl Run<'_> {
 struct GpuWatch {
     replica: Replica,
     pid: u32,
-    /// The GPUs that were certainly unused in all checks. A model that is unloaded later has still used its GPU.
-    unused: Vec<u32>,
+    /// The GPUs that were certainly unused in all checks, or `None` before the first. A model that is unloaded later has
+    /// still used its GPU.
+    unused: Option<Vec<(u32, Device)>>,
     published: Vec<u32>,
 }
 
@@ -53,11 +57,16 @@ impl GpuWatch {
     async fn run(mut self, worker: Arc<Worker>, has_run_examples: bool) {
         self.check(has_run_examples).await;
         let mut checked_count = 0;
-        while !self.unused.is_empty() {
+        let mut checked_at = Instant::now();
+        while self.unused.as_ref().is_some_and(|unused| !unused.is_empty()) {
             sleep(INTERVAL).await;
             let count = worker.response_count();
-            if count != checked_count || worker.is_busy(Instant::now()) {
+            let now = Instant::now();
+            // The model may be loading in the background.
+            let is_warning_old = !self.published.is_empty() && now - checked_at >= IDLE_INTERVAL;
+            if count != checked_count || worker.is_busy(now) || is_warning_old {
                 checked_count = count;
+                checked_at = now;
                 self.check(has_run_examples || count > 0).await;
             }
         }
@@ -65,33 +74,47 @@ impl GpuWatch {
 
     /// Asks the driver, and publishes the result if the replica has served requests before. This is cancel safe.
     async fn check(&mut self, has_served: bool) {
-        let agent = &self.replica.agent;
-        let devices = agent.devices.borrow().clone();
-        let workers = BTreeSet::from_iter(agent.workers().borrow().iter().filter_map(|it| it.pid));
+        let replica = self.replica.clone();
+        let workers = BTreeSet::from_iter(replica.agent.workers().borrow().iter().filter_map(|it| it.pid));
         let pid = self.pid;
-        let mut numbers = self.unused.clone();
+        let before = self.unused.clone();
         let unused = mosec_tasks::spawn_blocking(move || {
-            let is_unused = |device: &Device| device.is_unused_by_replica(|it| owner_of(it, pid, &workers));
-            numbers.retain(|&number| devices.get(number as usize).is_some_and(is_unused));
-            numbers
+            let mut gpus = before.unwrap_or_else(|| reserved_gpus(&replica));
+            gpus.retain(|(_, device)| device.is_unused_by_replica(|it| owner_of(it, pid, &workers)));
+            gpus
         });
-        self.unused = unused.await.unwrap_or_default();
-        if has_served && self.unused != self.published {
-            self.publish();
+        let unused = self.unused.insert(unused.await.unwrap_or_default());
+        let numbers = Vec::from_iter(unused.iter().map(|&(number, _)| number));
+        if has_served && numbers != self.published {
+            self.publish(numbers);
         }
     }
 
-    fn publish(&mut self) {
+    fn publish(&mut self, numbers: Vec<u32>) {
         if self.published.is_empty() {
-            self.replica.log_warning(&describe_unused_gpus(&self.unused));
-        } else if self.unused.is_empty() {
+            self.replica.log_warning(&describe_unused_gpus(&numbers));
+        } else if numbers.is_empty() {
             self.replica
                 .add_message("may now be using its GPUs, so the warning about them ends");
         }
-        self.published.clone_from(&self.unused);
         self.replica
-            .update(|status| status.unused_gpus.clone_from(&self.unused));
+            .update(|status| status.unused_gpus.clone_from(&numbers));
+        self.published = numbers;
     }
+}
+
+/// Returns the GPUs of a replica with their numbers. Blocks.
+fn reserved_gpus(replica: &Replica) -> Vec<(u32, Device)> {
+    // `python server.py` has no placements with GPUs, and names them in the `env` of each replica.
+    if replica.gpus.is_empty()
+        && let Some(env) = replica.stage.env_of(replica.id)
+        && let Some(list) = env.get(VISIBLE_DEVICES)
+    {
+        return gpus::devices_in(list, env.get(DEVICE_ORDER).map(String::as_str));
+    }
+    let devices = replica.agent.devices.borrow();
+    let with_device = |&number: &u32| Some((number, devices.get(number as usize)?.clone()));
+    replica.gpus.iter().filter_map(with_device).collect()
 }
 
 /// Each replica has a process group, whose ID is that of its first process.

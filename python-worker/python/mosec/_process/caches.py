@@ -53,15 +53,21 @@ def redirect(home: Path, temp_dir: Path) -> None:
         os.environ["NLTK_DATA"] = os.pathsep.join(parts)
     # A link would not do, because this cache contains its own path, and `temp_dir` changes.
     os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", str(home / ".cache/torchinductor"))
-    keep_downloads(temp_dir, home / ".cache")
-
-
-def keep_downloads(temp_dir: Path, lasting: Path) -> None:
-    """Makes the libraries that download files to `temp_dir` store them in the directory `lasting`."""
     for name in _DOWNLOADS_IN_TEMP_DIR:
-        with contextlib.suppress(OSError):  # another replica has created the link
-            (lasting / name).mkdir(parents=True, exist_ok=True)
-            (temp_dir / name).symlink_to(lasting / name)
+        _link_directory(temp_dir / name, home / ".cache" / name)
+
+
+def share_downloads(own: Path, shared: Path) -> None:
+    """Keeps the downloads of libraries out of the temporary directory `own`, which replaces `shared` for one process."""
+    for name in _DOWNLOADS_IN_TEMP_DIR:
+        lasting = shared if os.path.exists(shared / name) else Path(os.path.expanduser("~/.cache/mosec"))
+        _link_directory(own / name, lasting / name)
+
+
+def _link_directory(link: Path, directory: Path) -> None:
+    with contextlib.suppress(OSError):  # another replica has created the link, or the home is read-only
+        directory.mkdir(parents=True, exist_ok=True)
+        link.symlink_to(directory)
 
 
 def _writable_dir(name: str, value: str, home: Path, use_links: bool = True) -> str:

@@ -45,7 +45,7 @@ def enter(own: Path, source: dict[str, Any]) -> None:
             _copy_files(_create_directories(original, copy, own), copy)
     source["dir"] = str(_in_root(directory, root))
     os.chdir(source["dir"])
-    caches.keep_downloads(own, Path(tempfile.gettempdir()))
+    caches.share_downloads(own, Path(tempfile.gettempdir()))
     os.environ |= {"PWD": source["dir"], "TMPDIR": str(own)}
     tempfile.tempdir = None
 
@@ -83,7 +83,7 @@ def _create_directories(original: Path, copy: Path, own: Path) -> list[tuple[int
         # Other processes may change the directory meanwhile.
         with contextlib.suppress(FileNotFoundError, PermissionError):
             if source.is_symlink():
-                target.symlink_to(source.readlink())
+                target.symlink_to(_move_link(source.readlink(), original, copy))
             elif source.is_file():
                 files.append((source.stat().st_size, source, target))
             elif source == own or entries + len(remaining) > _MAX_ENTRIES or _stays_shared(source, device):
@@ -92,6 +92,11 @@ def _create_directories(original: Path, copy: Path, own: Path) -> list[tuple[int
                 target.mkdir()
                 remaining.extend((source / name, target / name) for name in _list(source))
     return files
+
+
+def _move_link(destination: Path, original: Path, copy: Path) -> Path:
+    """Makes an absolute link within the original lead to the same place in the copy."""
+    return copy / destination.relative_to(original) if destination.is_relative_to(original) else destination
 
 
 def _stays_shared(path: Path, device: int) -> bool:

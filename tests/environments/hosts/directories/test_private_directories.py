@@ -1,5 +1,6 @@
 """Tests `private_directory`, and the warning about files that several replicas write."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -81,7 +82,7 @@ def test_only_a_file_that_several_replicas_write_is_named(cluster, kind, by_chil
     with clients(url, file="own-{pid}.txt", by_child=by_child) as load:
         load.wait_for_responses(30)
     for file in ("input.txt", "new/other.txt"):
-        expected = f'stage s (replica 1 on node agent-1, replica 2 on node agent-1) writes the file "{file}", {WARNING}'
+        expected = f'stage s (replica 1 on node agent-1, replica 2 on node agent-1) writes "{file}", {WARNING}'
         with clients(url, file=file, by_child=by_child) as load:
             load.wait_until(lambda expected=expected: expected in cluster.mosectl("status"), expected)
     assert "own-" not in cluster.mosectl("describe", name)
@@ -100,10 +101,11 @@ def test_a_script_gets_copies_of_small_files_and_links_to_the_rest(project, monk
     (project / "env").mkdir()
     (project / "env/pyvenv.cfg").touch()
     (project / "latest").symlink_to("data/input.txt")
+    (project / "absolute").symlink_to(project / "data")
     (project.parent / "model.txt").write_text("beside the project")
     monkeypatch.chdir(project)
     with Service(project, project / "scratch.py") as service:
-        for file in (*FILES, "latest"):
+        for file in (*FILES, "latest", "absolute/input.txt"):
             copy, _ = assert_own_answers(f"{service.url}/private", file)
         assert (copy / "weights.bin").readlink() == project / "weights.bin"
         assert (copy / "env").readlink() == project / "env"
@@ -136,6 +138,17 @@ def test_the_file_of_a_client_is_not_taken_for_one_of_the_replicas(project, monk
         with clients(f"{service.url}/shared", file="input.txt") as load:
             load.wait_until(lambda: WARNING in service.output, "the warning about a file that is really shared")
         assert "answer.txt" not in service.output
+
+
+@counts_writes
+@pytest.mark.parametrize("way", ["rename", "in_directory"])
+def test_other_ways_to_reuse_a_name_are_found(project, monkeypatch, way):
+    monkeypatch.chdir(project)
+    with Service(project, project / "scratch.py") as service:
+        order = json.dumps({"file": "work/input.txt", "text": "a", way: True}).encode()
+        # A request fails if the other replica has deleted its directory.
+        with Load(*[lambda: service.post("/shared", order)] * 3, pause=0.003) as load:
+            load.wait_until(lambda: WARNING in service.output, "the warning")
 
 
 @counts_writes

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from kit import Cluster, call, fetch_text, gpu_stand_in
+from kit import Cluster, Service, call, fetch_text, gpu_stand_in
 
 WARNING = "has served requests without using its reserved"
 #: No process of Linux has this ID, as if the driver reported that of the host in a container.
@@ -67,7 +67,8 @@ def test_the_warning_lasts_from_the_first_request_until_each_gpu_is_used(host, t
 
     call(f"{host.url}/lazy", "none")
     host.wait_for_unused("lazy", 1)
-    call(f"{host.url}/lazy", host.replica("lazy")["gpus"][0])
+    replica = host.replica("lazy")
+    host.contexts.write_text(f"{replica['gpus'][0]} {replica['pid']}\n")
     host.wait_for_unused("lazy", 0)
 
 
@@ -94,3 +95,17 @@ def test_nothing_is_said_if_the_driver_cannot_tell(host, tmp_path):
     host.contexts.write_text(f"0 {FOREIGN_PID}\n1 {os.getpid()}\n")
     host.serve("all", gpus=4, worker="gpu_user:WithExample")
     assert host.replica("all")["unused_gpus"] == [3]
+
+
+def test_a_script_logs_the_warning(tmp_path):
+    script = """
+import mosec
+from gpu_user import WithExample
+if __name__ == "__main__":
+    server = mosec.Server()
+    server.append_worker(WithExample, gpus=1, num=2)
+    server.run()
+"""
+    env = gpu_stand_in.install(tmp_path, "ok ok ok") | {"PYTHONPATH": Path(__file__).parent}
+    with Service(tmp_path, script, env=env | {"CUDA_VISIBLE_DEVICES": "1,2"}) as service:
+        service.wait_until(lambda: all(f"{WARNING} GPU {gpu}" in service.output for gpu in (1, 2)), "both warnings")

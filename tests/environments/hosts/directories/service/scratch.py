@@ -3,10 +3,12 @@
 import http.server
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
 import time
+import uuid
 from pathlib import Path
 
 import mosec
@@ -20,10 +22,17 @@ def pass_through_file(order):
     path.parent.mkdir(exist_ok=True)
     if order.get("by_child"):
         subprocess.run(["sh", "-c", 'printf %s "$0" >"$1"', order["text"], path], check=True)
+    elif order.get("rename"):
+        unique = path.with_name(str(uuid.uuid4()))
+        unique.write_text(order["text"])
+        unique.replace(path)
     else:
         path.write_text(order["text"])
     time.sleep(0.02)  # the work of a model, in which the other replica can replace the file
-    return {"text": path.read_text(), "pid": os.getpid(), "directory": os.getcwd()}
+    text = path.read_text()
+    if order.get("in_directory"):
+        shutil.rmtree(path.parent)
+    return {"text": text, "pid": os.getpid(), "directory": os.getcwd()}
 
 
 class Scratch(mosec.Worker):
