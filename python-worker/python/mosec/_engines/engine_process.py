@@ -19,7 +19,7 @@ import urllib.parse
 from collections.abc import Container
 
 from mosec import _native
-from mosec._engines import interpreter, reports
+from mosec._engines import interpreter, ports, reports
 from mosec._native import Channel
 from mosec._spec import StageSpec, WorkerSpec
 from mosec.log import internal_logger
@@ -81,7 +81,7 @@ class _Address:
         # llama.cpp only uses a Unix socket if the path has this ending.
         self._socket = os.path.join(directory, "engine.sock")
         self._activity = os.path.join(directory, _ACTIVITY_FILE)
-        self._port = _free_port() if "{port}" in command else 0
+        self._port = ports.reserve() if "{port}" in command else 0
         self._is_tcp = "{socket}" not in command
         values = {"{socket}": self._socket, "{port}": str(self._port)}
         self.command = shlex.split(command)
@@ -132,11 +132,6 @@ class _Address:
             return _NO_RESPONSE
         finally:
             client.close()
-
-
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return int(server.getsockname()[1])
 
 
 def _model_dir(placeholder: re.Match[str]) -> str:
