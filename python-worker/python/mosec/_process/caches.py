@@ -58,7 +58,7 @@ def redirect(home: Path, temp_dir: Path) -> None:
 
 
 def share_downloads(own: Path, shared: Path) -> None:
-    """Keeps the downloads of libraries out of the temporary directory `own`, which replaces `shared` for one process."""
+    """Keeps the downloads of libraries out of the temporary directory `own`, which replaces `shared`."""
     for name in _DOWNLOADS_IN_TEMP_DIR:
         lasting = shared if os.path.exists(shared / name) else Path(os.path.expanduser("~/.cache/mosec"))
         _link_directory(own / name, lasting / name)
