@@ -1,4 +1,4 @@
-//! Tells IDs, counters and times from the results of a random model. Pure.
+//! Distinguishes IDs, counters and times from the results of a random model. Pure.
 
 use std::collections::HashSet;
 
