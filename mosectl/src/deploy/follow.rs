@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use crate::connect::{Cluster, OUTAGE_TIMEOUT, fetch_report};
 use crate::deploy::rollout_deadline::{RolloutDeadline, WaitDecision};
 use crate::deploy::{gateways, print_warnings};
-use crate::report::status::{Report, RevisionReport, StageReport, warnings};
+use crate::report::status::{ReplicaReport, Report, RevisionReport, StageReport, warnings};
 
 /// Interval between status requests. Short enough for a live display, and negligible load for the leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -462,7 +462,11 @@ pub(crate) async fn wait_until_scaled(
                 let is_rolling_out = revisions
                     .iter()
                     .any(|revision| matches!(revision.phase, "canary" | "rolling"));
-                if is_rolling_out || serving.stages.iter().all(is_done) {
+                // A new leader knows of no ready replica until the nodes have reported to it.
+                let is_known = !serving.replicas.iter().any(ReplicaReport::is_unreported);
+                if (is_rolling_out || serving.stages.iter().all(is_done))
+                    && (is_known || began.elapsed() >= limit)
+                {
                     return Ok(Some((*serving).clone()));
                 }
                 // Only a start that goes well gets more time.
