@@ -7,8 +7,10 @@ import re
 from dataclasses import dataclass
 from typing import Any
 
+from mosec._responses.complete import EVENT_STREAM
+from mosec._responses.encoder import JSON_LINES, without_parameters
+
 _LINE_BREAK = re.compile(r"\r\n|\r|\n")
-_LINES_TYPES = ("application/x-ndjson", "application/jsonl")
 #: The start of the text that stands for binary data.
 BINARY = "binary data with the hash "
 
@@ -31,16 +33,16 @@ class StreamError(Exception):
 
 def decode(content_type: str, body: bytes) -> Any:
     """Returns the value of a body, or the list of its parts if it is a stream. Raises `StreamError`."""
-    mime = content_type.partition(";")[0].strip().lower()
+    mime = without_parameters(content_type)
     if mime.endswith("msgpack"):
         return _decode_msgpack(body)
     try:
         text = body.decode()
     except UnicodeDecodeError:
         return to_plain(body)
-    if mime == "text/event-stream":
+    if mime == EVENT_STREAM:
         return _decode_events(text)
-    if mime in _LINES_TYPES:
+    if mime in JSON_LINES:
         return [_decode_text(line) for line in text.split("\n") if line.strip()]
     return _decode_text(text)
 
