@@ -16,6 +16,7 @@ import uuid
 from collections.abc import Callable
 from http.client import HTTPException
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 from daemon_usage import MEMBER_TOLERANCE, TOLERANCE, Usage, growing, measure, quarters
@@ -62,12 +63,23 @@ PIPELINES = {
         "routes": [{"path": "/rare"}],
     },
 }
+# The steps that can end a request: it is in the process that is killed.
+FATAL_STEPS = {"kill replica", "kill agent-2", "kill gateway-2"}
+
+
+class Failure(NamedTuple):
+    feature: str
+    #: The steps during which the request ran.
+    steps: list[str]
+    error: str
 
 
 class Soak(Cluster):
     def set_up(self) -> None:
         self.project = shutil.copytree(Path(__file__).with_name("service"), self.directory / "project")
         self.results: dict[str, collections.Counter[str]] = collections.defaultdict(collections.Counter)
+        self.history = ["start"]
+        self.failures: list[Failure] = []
         for name in ("member-1", "member-2", "member-3", "agent-1", "agent-2", "gateway-1", "gateway-2"):
             self.start_again(name)
         self.wait_until_ready()
@@ -109,19 +121,20 @@ class Soak(Cluster):
         self.mosectl("key", "delete", name)
         self.mosectl("delete", name)
 
-    def steps(self, number: int) -> list[Callable[[], object]]:
-        """Returns the operations of one round."""
+    def steps(self, number: int) -> dict[str, Callable[[], object]]:
+        """Returns the operations of one round by their names."""
         updated = list(PIPELINES)[number % len(PIPELINES)]
-        return [
-            lambda: self.kill_replica(number),
-            lambda: self.update(updated, PIPELINES[updated]),
-            lambda: self.mosectl("rollback", updated),
-            lambda: self.kill_and_start(["agent-2", "gateway-2", "member-2", "member-3"][number % 4]),
-            lambda: self.mosectl("scale", "workers", "batch=3"),
-            lambda: self.use_temporary_names(number),
-            lambda: self.mosectl("scale", "workers", "batch=2"),
-            lambda: self.wait_until(self.use_key, "a response after a start from zero", ignore=(AssertionError,)),
-        ]
+        killed = ["agent-2", "gateway-2", "member-2", "member-3"][number % 4]
+        return {
+            "kill replica": lambda: self.kill_replica(number),
+            "update": lambda: self.update(updated, PIPELINES[updated]),
+            "rollback": lambda: self.mosectl("rollback", updated),
+            f"kill {killed}": lambda: self.kill_and_start(killed),
+            "scale up": lambda: self.mosectl("scale", "workers", "batch=3"),
+            "temporary names": lambda: self.use_temporary_names(number),
+            "scale down": lambda: self.mosectl("scale", "workers", "batch=2"),
+            "start from zero": lambda: self.wait_until(self.use_key, "a response", ignore=(AssertionError,)),
+        }
 
     def use_key(self) -> bool:
         return fetch_text(f"{self.url}/rare", b"1", {"x-api-key": self.key}) == "1"
@@ -131,10 +144,12 @@ class Soak(Cluster):
         urls = itertools.cycle(self.urls)
 
         def run() -> bool:
+            first = len(self.history) - 1
             try:
                 is_right, result = send(next(urls)), "succeeded"
-            except (AssertionError, HTTPException, OSError):
+            except (AssertionError, HTTPException, OSError) as error:
                 is_right, result = True, "failed"
+                self.failures.append(Failure(send.__name__, self.history[first:], repr(error)))
             self.results[send.__name__][result] += 1
             return is_right
 
@@ -197,7 +212,8 @@ def test_no_daemon_grows():
         with Load(*clients, pause=0.2) as load:
             rounds, end = 0, float("inf")
             while time.monotonic() < end or rounds < WARM_UP_ROUNDS + MIN_ROUNDS:
-                for step in cluster.steps(rounds):
+                for name, step in cluster.steps(rounds).items():
+                    cluster.history.append(name)
                     step()
                     load.wait_for_responses(5)
                 for name in cluster.daemons if rounds >= WARM_UP_ROUNDS else ():
@@ -214,5 +230,7 @@ def test_no_daemon_grows():
         grown[name] = growing(medians[1], medians[3], MEMBER_TOLERANCE if name.startswith("member") else TOLERANCE)
     for feature, counts in cluster.results.items():
         print(f"{feature}: {counts['succeeded']} succeeded, {counts['failed']} failed")
+    print(*cluster.failures, sep="\n")
     assert not any(grown.values()), grown
     assert all(counts["succeeded"] >= MIN_SUCCESS * counts.total() for counts in cluster.results.values())
+    assert [failure for failure in cluster.failures if FATAL_STEPS.isdisjoint(failure.steps)] == []
