@@ -53,8 +53,9 @@ impl Store {
     }
 
     async fn delete_batch(&self, now: i64) -> Result<bool> {
-        let sql =
-            "SELECT id, kept_until FROM mosec_batches WHERE kept_until <= $1 ORDER BY kept_until LIMIT 1";
+        // A batch that a user has deleted is kept until it has finished, and is not overdue.
+        let sql = "SELECT id, CASE WHEN kept_until = finished THEN 0 ELSE kept_until END FROM mosec_batches \
+            WHERE kept_until <= $1 ORDER BY kept_until LIMIT 1";
         let Some(id) = self.first_to_remove(sql, now).await? else {
             return Ok(false);
         };

@@ -18,11 +18,13 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 const SILENCE: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Returns whether any loop of a gateway has work until the time `soon`, and the values that gateways report. It reads
-/// the tables themselves, because poolers lose notifications, and gateways of 0.3.0 send none.
+/// the tables themselves, because poolers lose notifications, and gateways of 0.3.0 send none. A webhook that is due in more
+/// than an hour was dated by a clock that was ahead, and needs a new time.
 const PROBE: &str = "SELECT EXISTS (SELECT 1 FROM mosec_counters WHERE kind = 'unfinished')
         OR EXISTS (SELECT 1 FROM mosec_runners) OR EXISTS (SELECT 1 FROM mosec_batches WHERE kept_until IS NULL)
         OR soon >= least((SELECT min(expires) FROM mosec_jobs), (SELECT min(due) FROM mosec_webhooks),
-            (SELECT min(expires) FROM mosec_files), (SELECT min(kept_until) FROM mosec_batches)),
+            (SELECT min(expires) FROM mosec_files), (SELECT min(kept_until) FROM mosec_batches))
+        OR EXISTS (SELECT 1 FROM mosec_webhooks WHERE due > soon + 3600000),
     concat_ws(' ', id, version, (SELECT value FROM mosec_counters WHERE kind = 'bytes' AND name = ''))
     FROM renewal, mosec_store";
 

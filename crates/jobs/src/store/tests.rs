@@ -366,7 +366,7 @@ async fn results_that_are_long_overdue_are_deleted_after_a_delay() -> Result<()>
         eventually(async || Ok(store.db().read(delay, Vec::new()).await?.pop())).await?;
         assert_eq!(outcome(&store, id).await?, JobOutcome::Response(ok("result")));
         change(
-            "UPDATE mosec_counters SET value = value - $1 WHERE kind = 'overdue'",
+            "UPDATE mosec_counters SET value = value - $1 WHERE kind = 'overdue' AND name = 'left'",
             1,
         )
         .await?;
