@@ -55,6 +55,15 @@ def test_copy_follows_the_original_and_keeps_its_own_changes(tmp_path: Path, cop
     assert found == dict.fromkeys(["theirs", "ours", "own", "added"], "new")
 
 
+def test_copy_from_a_clock_that_was_ahead_follows_the_original(tmp_path: Path, copy: Path) -> None:
+    cache = write(tmp_path / "cache", {"ref": "old"})
+    mirror(cache, copy)
+    later = (cache / "ref").stat().st_ctime + 5 * 3600
+    os.utime(copy / "ref", (later, later))
+    mirror(write(cache, {"ref": "new"}), copy)
+    assert (copy / "ref").read_text() == "new"
+
+
 def test_large_directory_stays_readable_through_one_link(tmp_path: Path, copy: Path) -> None:
     cache = write(tmp_path / "cache", {f"images/{number}": "x" for number in range(9)} | {"hub/ref": ""})
     mirror(cache, copy, max_entries=5)

@@ -5,6 +5,7 @@ import contextlib
 import os
 import shutil
 import tempfile
+import time
 from collections.abc import Container
 from pathlib import Path
 
@@ -18,6 +19,8 @@ _UNFINISHED = (".incomplete", ".downloadInProgress")
 _PACKAGE_CACHES = ("pip", "uv", "pypoetry")
 # Bounds the time and the disk space. After this many entries, each remaining directory becomes one link.
 _MAX_ENTRIES = 20_000
+# Time by which the clock of a file server may be ahead.
+_CLOCK_SKEW_NS = 60 * 10**9
 
 
 def can_write(directory: Path) -> bool:
@@ -81,8 +84,9 @@ def _update_link(source: Path, target: Path) -> None:
 
 def _update_file(source: Path, target: Path, use_links: bool) -> None:
     found = source.stat()
-    # Unlike the time of modification, this one also shows a file that rsync or tar has replaced.
-    if os.path.lexists(target) and target.lstat().st_mtime_ns > found.st_ctime_ns:
+    # Unlike the time of modification, this one also shows a file that rsync or tar has replaced. A copy from the
+    # future was made with a wrong clock, and would hide all changes until then.
+    if os.path.lexists(target) and found.st_ctime_ns < target.lstat().st_mtime_ns < time.time_ns() + _CLOCK_SKEW_NS:
         return
     source.open("rb").close()  # the names of hidden files are visible
     # Other replicas may be reading the target.
