@@ -3,7 +3,7 @@
 use mosec_types::spec::{MAX_CONCURRENCY, MAX_REPLICAS};
 
 use super::limit::{FULL, Limit, has_hidden_items};
-use super::stage::Stage;
+use super::stage::{Stage, StageLoad};
 
 /// Most models gain little from larger batches, and may run out of memory.
 const LARGE_BATCH: u32 = 32;
@@ -93,9 +93,11 @@ fn more_concurrency(stage: &Stage<'_>) -> Option<Remedy> {
 }
 
 fn more_replicas(stage: &Stage<'_>, factor: f64) -> Remedy {
-    let wanted = (f64::from(stage.replicas) * (factor - 1.0).min(1.0))
-        .ceil()
-        .max(1.0) as u32;
+    // A long queue does not show how much is missing, but the requests that expire in it do.
+    let StageLoad { rate, expired, .. } = stage.load;
+    let unserved = if rate > 0.0 { expired / rate } else { 0.0 };
+    let growth = (factor - 1.0).min(1.0).max(unserved);
+    let wanted = (f64::from(stage.replicas) * growth).ceil().max(1.0) as u32;
     let room = stage
         .room
         .unwrap_or(u32::MAX)

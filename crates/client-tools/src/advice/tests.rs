@@ -300,6 +300,14 @@ fn the_measured_event_loop_decides_the_advice_for_an_async_worker() {
 }
 
 #[test]
+fn the_advised_replicas_can_serve_the_requests_that_expire() {
+    let spec = worker("a", |_| ());
+    let mut overloaded = stage(&spec, 2.0, 30.0);
+    overloaded.load.expired = 2.6 * overloaded.load.rate;
+    expect(&[overloaded], "a", "`replicas` to 8");
+}
+
+#[test]
 fn a_generator_is_not_told_to_take_a_list() {
     let spec = worker("a", |it| it.max_concurrency = Some(1));
     expect(&[stage(&spec, 2.0, 30.0)], "a", "as a StepWorker");
