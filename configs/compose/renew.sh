@@ -26,6 +26,8 @@ while :; do
   if [ $((now - renewed)) -gt $((24 * hour)) ]; then
     renew_identities
     renewed=$now
+    # Until the admin connects, the cluster warns that its earlier certificate expires.
+    [ -n "${needs_tokens:-}" ] || mosectl status >/dev/null 2>&1
   fi
   # Unlike a command in the foreground, `wait` lets the trap run at once.
   if [ -n "${needs_tokens:-}" ]; then

@@ -185,6 +185,7 @@ HOST_STATES = [
     State("disk full", CRITICAL, warning("disk_full")),
     State("GPU lost", WARNING, copy_label("mosec_agent_gpu_lost == 1", "instance", "name")),
     State("clock wrong", WARNING, warning("clock")),
+    State("copied", WARNING, warning("copy")),
     State("disk filling", WARNING, warning("disk_filling")),
     State("expires soon", WARNING, warning("expiring")),
     State("ok", HEALTHY, f"{CLOCK_OFFSET} or {DISK_USED} or {EXPIRY}{HOST}"),

@@ -20,6 +20,20 @@ tests:
       - expr: ALERTS{alertname="MosecClockWrong", alertstate="firing"}
         eval_time: 17m
         exp_samples: []
+  - name: an agent is copied
+    interval: 1m
+    input_series:
+      - series: mosec_control_plane_warning{job="mosec-control-plane", instance="control-1", kind="copy", role="agent", name="agent-2"}
+        values: 1x10 stale
+    promql_expr_test:
+      - expr: ALERTS{alertname="MosecProcessCopied", alertstate="firing"}
+        eval_time: 5m
+        exp_samples:
+          - labels: 'ALERTS{alertname="MosecProcessCopied", alertstate="firing", severity="warning", role="agent", name="agent-2"}'
+            value: 1
+      - expr: ALERTS{alertname="MosecProcessCopied", alertstate="firing"}
+        eval_time: 12m
+        exp_samples: []
   - name: a disk fills, and is cleaned
     interval: 1m
     input_series:

@@ -3,6 +3,7 @@
 //! A handler reads and writes as if this member were the leader. If it is not, the handler ends with
 //! [`Failure::NotLeader`], and the call is forwarded, at most once.
 
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +28,8 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(1500);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum length of the client name in a deduplication ID. Limits the size of the state.
 const MAX_CLIENT_BYTES: usize = 64;
+/// The metadata of a forwarded call that has the [`sender_host`].
+const SENDER_KEY: &str = "mosec-sender";
 
 /// The reason why this member has not completed a call.
 pub(crate) enum Failure {
@@ -165,8 +168,11 @@ impl Api {
         };
         let channel = self.handle.peers.channel(target.id, &target.address);
         let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
-        let caller = access::caller(&request);
+        let (caller, host) = (access::caller(&request), sender_host(&request));
         let mut request = self.forwarded(request.into_inner());
+        if let Ok(host) = host.parse() {
+            request.metadata_mut().insert(SENDER_KEY, host);
+        }
         access::revocation::name_caller(&caller, request.metadata_mut());
         let timeout = limit + CONNECT_TIMEOUT;
         match tokio::time::timeout(timeout, send(channel, request)).await {
@@ -190,6 +196,18 @@ impl Api {
 
 pub(super) fn is_forwarded<Q>(request: &Request<Q>) -> bool {
     request.metadata().contains_key(FORWARDED_KEY)
+}
+
+/// Returns the IP address from which a call has reached its first member. It is only for display.
+pub(super) fn sender_host<Q>(request: &Request<Q>) -> String {
+    let ip = if is_forwarded(request) {
+        let named = request.metadata().get(SENDER_KEY);
+        named.and_then(|value| value.to_str().ok()?.parse::<IpAddr>().ok())
+    } else {
+        let remote = request.extensions().get::<Option<SocketAddr>>();
+        remote.copied().flatten().map(|address| address.ip())
+    };
+    ip.map_or_else(|| "an unknown host".into(), |ip| ip.to_canonical().to_string())
 }
 
 /// Puts the caller's name and scope into `by` and `by_scope`, if the request has them. Only members may name another user.

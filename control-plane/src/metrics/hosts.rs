@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 
 const WARNINGS: [ReadMetric<()>; 1] = [(
     "mosec_control_plane_warning",
-    "Always 1, for each warning of `mosectl status` about a host or an identity. `kind` is clock, disk_filling, \
-     disk_full, expiring or expired. Only the leader reports this metric.",
+    "Always 1, for each warning of `mosectl status` about a host or an identity. `kind` is clock, copy, \
+     disk_filling, disk_full, expiring or expired. Only the leader reports this metric.",
     |()| 1.0,
 )];
 const CLOCKS: [ReadMetric<i64>; 1] = [(
@@ -80,8 +80,11 @@ impl HostStats {
                     .disks
                     .push((labels(&[role, name, &disk.purpose]), disk.clone()));
             }
-            if host.has_wrong_clock() {
+            if host.has_wrong_clock() || host.has_early_certificate {
                 stats.warnings.push((labels(&["clock", role, name]), ()));
+            }
+            if !host.copy_hosts.is_empty() {
+                stats.warnings.push((labels(&["copy", role, name]), ()));
             }
             let worst = host.disks.iter().map(|disk| disk.state).max();
             if let Some(state) = worst.filter(|&state| state != DiskState::Ok) {
@@ -92,7 +95,9 @@ impl HostStats {
         for expiry in expiries {
             let (role, name) = (expiry.role, expiry.name.as_str());
             stats.expiries.push((labels(&[role, name]), expiry.at_unix_ms));
-            if expiry.needs_attention(survey.clock_unix_ms) {
+            if expiry.is_from_the_future(survey.clock_unix_ms) {
+                stats.warnings.push((labels(&["clock", role, name]), ()));
+            } else if expiry.needs_attention(survey.clock_unix_ms) {
                 let has_expired = expiry.at_unix_ms <= survey.clock_unix_ms;
                 let kind = if has_expired { "expired" } else { "expiring" };
                 stats.warnings.push((labels(&[kind, role, name]), ()));

@@ -246,7 +246,7 @@ async fn a_node_keeps_its_lease_when_the_leader_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_stops_if_another_one_registers_with_its_name() {
+async fn an_agent_keeps_its_node_until_it_stops() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client(&[1]);
     let mut watch = Watch::new(&client);
@@ -254,9 +254,16 @@ async fn an_agent_stops_if_another_one_registers_with_its_name() {
     watch
         .wait_for_node("a", |node| node.incarnation == Incarnation(1))
         .await;
-    let newer = Agent::start(&client, "a", 2);
-    let result = tokio::time::timeout(TIMEOUT, older.task).await.unwrap().unwrap();
+    let last_contact = async || client.status().await.ok()?.nodes[0].last_contact_ms;
+    crate::harness::wait_for("a heartbeat", last_contact).await;
+    let copy = Agent::start(&client, "a", 2);
+    let result = tokio::time::timeout(TIMEOUT, copy.task).await.unwrap().unwrap();
     assert!(matches!(result, Err(HeartbeatError::Replaced(_))), "{result:?}");
+    older.stop().await;
+    let newer = Agent::start(&client, "a", 2);
+    watch
+        .wait_for_node("a", |node| node.incarnation == Incarnation(2))
+        .await;
     let late = Agent::start(&client, "a", 1);
     let result = tokio::time::timeout(TIMEOUT, late.task).await.unwrap().unwrap();
     assert!(matches!(result, Err(HeartbeatError::Replaced(_))), "{result:?}");

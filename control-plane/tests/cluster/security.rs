@@ -143,7 +143,12 @@ async fn calls_require_a_certificate() {
     let cluster = Cluster::start_secure(1).await;
     cluster.leader().await;
     let fingerprint = Fingerprint::of_pem(cluster.ca.as_ref().unwrap().ca_pem()).unwrap();
-    let channel = endpoint::joining_channel(&cluster.address(1).to_string(), fingerprint).unwrap();
+    let channel = endpoint::joining_channel(
+        &cluster.address(1).to_string(),
+        fingerprint,
+        mosec_tls::ServerDates::Checked,
+    )
+    .unwrap();
     let status = ControlPlaneClient::new(channel.clone())
         .status(proto::StatusRequest {})
         .await
@@ -172,7 +177,12 @@ async fn calls_require_a_certificate() {
     assert_eq!(vote.code(), Code::Unauthenticated);
     // A client that expects another certificate authority fails during the handshake.
     let other = Fingerprint::of_pem(ClusterCa::create().unwrap().ca_pem()).unwrap();
-    let channel = endpoint::joining_channel(&cluster.address(1).to_string(), other).unwrap();
+    let channel = endpoint::joining_channel(
+        &cluster.address(1).to_string(),
+        other,
+        mosec_tls::ServerDates::Checked,
+    )
+    .unwrap();
     let status = ControlPlaneClient::new(channel)
         .status(proto::StatusRequest {})
         .await

@@ -241,7 +241,7 @@ impl ControlClient {
             let pause = members.record_failure(leader);
             if Instant::now() + pause >= deadline {
                 let has_response = last_error.is_some();
-                let reasons: Vec<_> = [last_error, last_failure, self.identity_problem()]
+                let reasons: Vec<_> = [last_error, self.identity_problem().or(last_failure)]
                     .into_iter()
                     .flatten()
                     .collect();
@@ -261,8 +261,8 @@ impl ControlClient {
         let identity = self.identity()?.current();
         let problem = identity.validity().check(SystemTime::now()).err()?;
         Some(format!(
-            "the certificate of {} {problem}: if that is right, run `mosectl ca renew --dir CA_DIR` with the directory of \
-             the certificate authority, or use a new token",
+            "the certificate of {} {problem}: correct the clock if it is wrong, or else use a new token, or run \
+             `mosectl ca renew --dir CA_DIR` with the directory of the certificate authority",
             identity.peer()
         ))
     }

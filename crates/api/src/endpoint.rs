@@ -8,7 +8,9 @@ use std::time::{Duration, SystemTime};
 
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
-use mosec_tls::{Certificate, Fingerprint, Identity, LimitedStream, LiveIdentity, OutOfDate, Role, TlsError};
+use mosec_tls::{
+    Certificate, Fingerprint, Identity, LimitedStream, LiveIdentity, OutOfDate, Role, ServerDates, TlsError,
+};
 use rustls::{AlertDescription, CertificateError};
 use tokio::io::AsyncBufReadExt as _;
 use tokio_rustls::TlsConnector;
@@ -111,11 +113,15 @@ pub fn renewable_channel(address: &str, identity: Option<&LiveIdentity>) -> Resu
 }
 
 /// Creates a channel for a client without a certificate. The server's CA certificate must have this fingerprint.
-pub fn joining_channel(address: &str, fingerprint: Fingerprint) -> Result<Channel, EndpointError> {
+pub fn joining_channel(
+    address: &str,
+    fingerprint: Fingerprint,
+    dates: ServerDates,
+) -> Result<Channel, EndpointError> {
     tls_channel(
         &endpoint(address)?,
         address,
-        mosec_tls::joining_config(fingerprint, ALPN),
+        mosec_tls::joining_config(fingerprint, dates, ALPN),
         None,
     )
 }
@@ -246,7 +252,7 @@ async fn until_unusable(identity: LiveIdentity, member: Certificate) -> io::Erro
 fn explain_dates(error: io::Error) -> io::Error {
     let problem = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { .. })) => {
-            "the certificate of the member has expired, or the clock of this host is ahead"
+            "the certificate of the member has expired: the clock of this host is ahead, or that of the member is behind"
         }
         Some(rustls::Error::InvalidCertificate(CertificateError::NotValidYetContext { .. })) => {
             "the certificate of the member is not valid yet: the clock of this host is behind, or that of the member is ahead"

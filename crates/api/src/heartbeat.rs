@@ -123,7 +123,7 @@ impl Preparations {
 /// Permanent errors that end the heartbeats of a node.
 #[derive(Debug, thiserror::Error)]
 pub enum HeartbeatError {
-    #[error("another agent has registered as node {0} since this one started: give each agent its own name")]
+    #[error("another agent runs as node {0}: give each agent its own name")]
     Replaced(NodeId),
     #[error("the control plane rejected node {node}")]
     Rejected { node: NodeId, source: ControlError },

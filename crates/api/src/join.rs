@@ -6,12 +6,15 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
-use mosec_tls::{Authorities, Fingerprint, Identity, JoinToken, OutOfDate, PendingKey, Role, TlsError};
+use mosec_tls::{
+    Authorities, Fingerprint, Identity, JoinToken, OutOfDate, PendingKey, Role, ServerDates, TlsError,
+};
 use mosec_types::text::with_causes;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Request, Status};
 
 use crate::client::{is_revoked, with_cause};
+use crate::clock_report::{keep_reporting_clock, report_clock};
 use crate::endpoint::{EndpointError, joining_channel};
 use crate::generated::proto;
 use crate::generated::proto::control_plane_client::ControlPlaneClient;
@@ -47,7 +50,7 @@ pub enum JoinError {
     #[error("{} contains no certificate: pass a join token to get one", .0.display())]
     NoToken(PathBuf),
     #[error(
-        "the certificate in {} {problem}: if that is right, run `mosectl ca renew --dir CA_DIR` with the directory of the \
+        "the certificate in {} {problem}: if the clock is right, run `mosectl ca renew --dir CA_DIR` with the directory of the \
          certificate authority, or pass a new join token",
         dir.display()
     )]
@@ -60,6 +63,8 @@ pub enum JoinError {
     Unusable { dir: PathBuf, source: TlsError },
     #[error("the control plane rejected the request: {0}")]
     Rejected(String),
+    #[error("the control plane rejected the request: {0}")]
+    Revoked(String),
     /// No member responded.
     #[error("the control plane is unavailable ({attempts} attempts at {endpoints}): {reason}")]
     Unavailable {
@@ -128,12 +133,17 @@ pub(crate) async fn rejoin(
     let dir = target.dir;
     tracing::warn!(identity = %old.peer(), "the certificate {problem}; asking for a new one");
     let request_new = async { join(target, &applications(target, token, old)?, &mut |_| {}).await };
+    report_clock(target.control_plane, old).await;
     tokio::select! {
         identity = until_valid(dir) => Ok(identity),
-        result = request_new => result.map_err(|error| JoinError::OutOfDate {
-            dir: dir.to_owned(),
-            problem,
-            source: Box::new(error),
+        never = keep_reporting_clock(target.control_plane, old) => match never {},
+        result = request_new => result.map_err(|error| match error {
+            JoinError::Revoked(_) => error,
+            error => JoinError::OutOfDate {
+                dir: dir.to_owned(),
+                problem,
+                source: Box::new(error),
+            },
         }),
     }
 }
@@ -271,7 +281,8 @@ async fn request_certificate<'a>(
                 request, authority, ..
             } = application;
             // Each attempt uses its own channel, which verifies the server's CA before it sends the token.
-            let mut client = ControlPlaneClient::new(joining_channel(address, *authority)?);
+            let mut client =
+                ControlPlaneClient::new(joining_channel(address, *authority, ServerDates::Checked)?);
             let result = timeout(JOIN_ATTEMPT_TIMEOUT, client.join(Request::new(request.clone()))).await;
             let (status, is_response) = match result {
                 Ok(Ok(issued)) => return Ok((issued.into_inner(), application)),
@@ -286,9 +297,12 @@ async fn request_certificate<'a>(
                 }
             };
             if !is_transient(status.code()) {
+                if is_revoked(&status) {
+                    return Err(JoinError::Revoked(status.message().to_owned()));
+                }
                 let error = JoinError::Rejected(status.message().to_owned());
                 // Unlike for a token, members can differ in whether they let a process return.
-                if request.previous_cert_pem.is_empty() || is_revoked(&status) {
+                if request.previous_cert_pem.is_empty() {
                     return Err(error);
                 }
                 rejection.get_or_insert(error);

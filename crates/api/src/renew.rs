@@ -115,7 +115,7 @@ pub fn renew_periodically(
         let renewer = Renewer {
             saved_ca_pem: None,
             jitter: rand::rng().random(),
-            next_renewal: Instant::now(),
+            renewal_pause: Pause::begin(Duration::ZERO),
             next_recovery: Instant::now(),
             client,
             identity,
@@ -133,9 +133,33 @@ struct Renewer {
     /// The content of `ca.pem`, if it is known.
     saved_ca_pem: Option<String>,
     jitter: f64,
-    /// The earliest times for these attempts. They do not depend on the wall clock, which may be the problem.
-    next_renewal: Instant,
+    renewal_pause: Pause,
+    /// The earliest time for the next attempt. It does not depend on the wall clock, which may be the problem.
     next_recovery: Instant,
+}
+
+/// Ends when either clock has advanced by its length. The wall clock may be set back, and the monotonic one stands still
+/// while a host is suspended.
+struct Pause {
+    monotonic_end: Instant,
+    wall_end: SystemTime,
+}
+
+impl Pause {
+    fn begin(length: Duration) -> Self {
+        Self {
+            monotonic_end: Instant::now() + length,
+            wall_end: SystemTime::now() + length,
+        }
+    }
+
+    fn left(&self) -> Duration {
+        let by_wall = self
+            .wall_end
+            .duration_since(SystemTime::now())
+            .unwrap_or_default();
+        by_wall.min(self.monotonic_end.saturating_duration_since(Instant::now()))
+    }
 }
 
 impl Renewer {
@@ -172,7 +196,7 @@ impl Renewer {
         }
         let pause = match self.recover(&current, problem).await {
             Ok(()) => {
-                (self.next_renewal, self.saved_ca_pem) = (Instant::now(), None);
+                (self.renewal_pause, self.saved_ca_pem) = (Pause::begin(Duration::ZERO), None);
                 match self.identity.current().validity().check(SystemTime::now()) {
                     Ok(()) => Duration::ZERO,
                     // The clock of this host is wrong, and more joins would only use up the token.
@@ -215,21 +239,21 @@ impl Renewer {
         match validity.renewal(SystemTime::now(), self.jitter) {
             _ if self.identity.needs_new_authority() => {}
             Renewal::Later(pause) => return pause,
-            Renewal::Now if Instant::now() >= self.next_renewal => {}
-            Renewal::Now => return (self.next_renewal - Instant::now()).min(RECOVERY_PAUSE),
+            Renewal::Now if self.renewal_pause.left().is_zero() => {}
+            Renewal::Now => return self.renewal_pause.left().min(RECOVERY_PAUSE),
             Renewal::Expired => return RECOVERY_PAUSE,
         }
         let peer = current.peer();
         if let Err(error) = try_renew(&self.client, &self.identity, &self.source.dir).await {
             tracing::warn!(%peer, error = with_causes(&error), "cannot renew the certificate; trying again later");
             let pause = (validity.lifetime() / PAUSES_PER_LIFETIME).clamp(MIN_PAUSE, MAX_PAUSE);
-            self.next_renewal = Instant::now() + pause;
+            self.renewal_pause = Pause::begin(pause);
             return pause.min(RECOVERY_PAUSE);
         }
         (self.jitter, self.saved_ca_pem) = (rand::rng().random(), None);
         // On a host whose clock is far ahead, each new certificate seems to be due at once.
-        self.next_renewal =
-            Instant::now() + self.identity.current().validity().lifetime() / PAUSES_PER_LIFETIME;
+        self.renewal_pause =
+            Pause::begin(self.identity.current().validity().lifetime() / PAUSES_PER_LIFETIME);
         // A member that is behind may have signed with the old authority.
         if self.identity.needs_new_authority() {
             tokio::time::sleep(MIN_PAUSE).await;

@@ -13,6 +13,8 @@ const NOTICE_DIVISOR: u64 = 4;
 const MAX_NOTICE_MS: u64 = 30 * DAY_MS;
 /// The same time for the certificate authority, whose replacement needs each user.
 const AUTHORITY_NOTICE_MS: u64 = 90 * DAY_MS;
+/// Time by which a key may expire too late without a warning.
+const CLOCK_TOLERANCE_MS: u64 = 10 * 60 * 1000;
 
 /// Something that stops working at a certain time.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,6 +23,8 @@ pub struct Expiry {
     pub role: &'static str,
     pub name: String,
     pub at_unix_ms: u64,
+    /// The creation of an API key. Others have 0, because they would be rejected before that time.
+    created_unix_ms: u64,
     /// Time from the first warning to the expiry.
     notice_ms: u64,
     /// Time from the expiry to the last warning.
@@ -33,6 +37,7 @@ impl Expiry {
             role: "authority",
             name: cluster.to_owned(),
             at_unix_ms,
+            created_unix_ms: 0,
             notice_ms: AUTHORITY_NOTICE_MS,
             reminder_ms: u64::MAX,
         }
@@ -40,7 +45,13 @@ impl Expiry {
 
     pub fn needs_attention(&self, now_unix_ms: u64) -> bool {
         let first = self.at_unix_ms.saturating_sub(self.notice_ms);
-        (first..self.at_unix_ms.saturating_add(self.reminder_ms)).contains(&now_unix_ms)
+        let warned = first..self.at_unix_ms.saturating_add(self.reminder_ms);
+        warned.contains(&now_unix_ms) || self.is_from_the_future(now_unix_ms)
+    }
+
+    /// Returns whether a leader whose clock was ahead has dated it, so that it expires later than intended.
+    pub fn is_from_the_future(&self, now_unix_ms: u64) -> bool {
+        self.created_unix_ms > now_unix_ms.saturating_add(CLOCK_TOLERANCE_MS)
     }
 }
 
@@ -63,6 +74,7 @@ pub fn expiries(model: &Model, cert_ttl_ms: Option<u64>) -> Vec<Expiry> {
             },
             name: peer.name.to_string(),
             at_unix_ms: certificate.expires_at_unix_ms,
+            created_unix_ms: 0,
             notice_ms: notice_ms(lifetime_ms(certificate, cert_ttl_ms)),
             reminder_ms: u64::MAX,
         }
@@ -74,6 +86,7 @@ pub fn expiries(model: &Model, cert_ttl_ms: Option<u64>) -> Vec<Expiry> {
             role: "key",
             name: record.key.name.to_string(),
             at_unix_ms,
+            created_unix_ms: record.created.at_unix_ms,
             notice_ms,
             // Many keys are meant to expire.
             reminder_ms: notice_ms,

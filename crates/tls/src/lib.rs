@@ -34,7 +34,9 @@ pub use error::TlsError;
 pub use files::load_or_create_secret;
 pub use fingerprint::Fingerprint;
 pub use handshake::limited_stream::LimitedStream;
-pub use handshake::{client_config, joining_config, server_config, server_config_with_optional_client_auth};
+pub use handshake::{
+    ServerDates, client_config, joining_config, server_config, server_config_with_optional_client_auth,
+};
 pub use identity::Identity;
 pub use identity::authorities::Authorities;
 pub use identity::live::{Distrust, IdentityChanges, LiveIdentity};

@@ -1,6 +1,7 @@
 //! `mosectl login`: exchanges a token for a user's identity.
 
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use anyhow::Context as _;
 use mosec_api::{ClientConfig, ControlClient, JoinError, JoinTarget};
@@ -125,6 +126,12 @@ pub(crate) async fn run(args: Args) -> Result {
         let login = Login { control_plane };
         login_dir.save(&login)?;
         warn_if_overridden(&login, &dir);
+    }
+    if let Err(problem) = identity.validity().check(SystemTime::now()) {
+        terminal::print_to_stderr(&format!(
+            "warning: the new certificate {problem}\n  \
+             hint: correct the clock of this computer, or correct those of the members and log in with a new token\n"
+        ));
     }
     let peer = identity.peer();
     let text = format!("logged in as {peer}; the identity is in {}\n", dir.display());

@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_api::{ControlClient, HeartbeatError, Heartbeats, Registration};
-use mosec_types::{Incarnation, Topology};
+use mosec_types::topology::{Node, NodeHealth};
+use mosec_types::{Incarnation, NodeId, Topology};
 use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::incarnation::after_refusal;
@@ -14,9 +16,9 @@ use crate::gpus::{Device, with_gpus};
 /// Intervals at which the registration is compared with the topology. They grow while registering again does not help.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Number of seconds that a new agent waits for a run with a higher incarnation to count as stopped. That takes three
-/// seconds, or six after an election. If it does not happen, two agents have the same name.
-const MAX_REFUSALS: u32 = 10;
+/// Time for which a new agent that is refused waits for the other run to count as stopped. That takes three seconds, or
+/// six after an election. If it does not happen, two agents have the same name.
+const OTHER_RUN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sends heartbeats until `done`, and registers the node again whenever its GPUs change. Updates `incarnation` if an
 /// earlier run had a higher one.
@@ -32,7 +34,7 @@ pub(crate) async fn keep_registered(
     topology: watch::Receiver<Arc<Topology>>,
     done: CancellationToken,
 ) -> Result<(), HeartbeatError> {
-    let (mut interval, mut refusals) = (MIN_CHECK_INTERVAL, 0);
+    let (mut interval, mut deadline) = (MIN_CHECK_INTERVAL, None);
     loop {
         let node = &mut heartbeats.node;
         node.capacity = with_gpus(&node.capacity, &devices.borrow());
@@ -46,11 +48,14 @@ pub(crate) async fn keep_registered(
         tokio::select! {
             result = control.run_heartbeats(heartbeats.clone(), done.clone()) => {
                 let is_new = heartbeats.acknowledged.borrow().is_none();
-                if !(is_new && refusals < MAX_REFUSALS && matches!(result, Err(HeartbeatError::Replaced(_)))) {
+                if !(is_new && matches!(result, Err(HeartbeatError::Replaced(_)))) {
                     return result;
                 }
-                refusals += 1;
-                tokio::time::sleep(MIN_CHECK_INTERVAL).await;
+                let deadline = *deadline.get_or_insert(Instant::now() + OTHER_RUN_TIMEOUT);
+                let stopped = timeout_at(deadline, wait_until_stopped(&node.id, topology.clone()));
+                if !matches!(done.run_until_cancelled(stopped).await, Some(Ok(()))) {
+                    return result;
+                }
                 let next = after_refusal(&node.id, node.incarnation, &topology.borrow());
                 if let Some(next) = next {
                     tracing::warn!("an earlier run of this agent had a later time: check the clock of this host");
@@ -63,6 +68,15 @@ pub(crate) async fn keep_registered(
             }
         }
     }
+}
+
+async fn wait_until_stopped(node: &NodeId, mut topology: watch::Receiver<Arc<Topology>>) {
+    // The topology may not have the other run yet.
+    tokio::time::sleep(MIN_CHECK_INTERVAL).await;
+    let is_up = |known: &Node| known.health == NodeHealth::Up;
+    let _ = topology
+        .wait_for(|topology| !topology.node(node).is_some_and(is_up))
+        .await;
 }
 
 /// Waits until the topology has other GPUs for this agent than it has registered, or lacks its build.

@@ -134,7 +134,11 @@ async fn only_the_http_port_responds_without_a_certificate() -> anyhow::Result<(
                                 "{name} should respond only with a TLS alert: {response:?}"
                             );
                         }
-                        let channel = joining_channel(&address.to_string(), fingerprint)?;
+                        let channel = joining_channel(
+                            &address.to_string(),
+                            fingerprint,
+                            mosec_tls::ServerDates::Checked,
+                        )?;
                         let response = ControlPlaneClient::new(channel).status(StatusRequest {}).await;
                         let status = response.err().map(|status| status.code());
                         if daemon.name.starts_with("control-") {

@@ -1,13 +1,17 @@
 //! API calls that register, drain and remove nodes, and the call with which an agent leaves.
 
+use std::time::Duration;
+
 use mosec_api::{port_of, proto};
 use mosec_scheduler::state::Command;
+use mosec_tls::Role;
 use mosec_types::resources::MAX_GPUS;
 use mosec_types::{Capacity, Incarnation, NodeId};
+use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
 use crate::access;
-use crate::api::forward::{Failure, check_reply, version_of};
+use crate::api::forward::{Failure, check_reply, sender_host, version_of};
 use crate::api::{Api, invalid, origin};
 
 /// Maximum length of the reason why a GPU is unusable.
@@ -16,14 +20,17 @@ const MAX_GPU_REASON_BYTES: usize = 256;
 const MAX_MODEL_BYTES: usize = 256;
 /// Maximum total length of a node's address, build and labels.
 const MAX_NODE_BYTES: usize = 16 * 1024;
+/// Time between checks whether the earlier run of an agent has ended.
+const COPY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) async fn register(
     api: &Api,
     request: Request<proto::RegisterNodeRequest>,
 ) -> Result<Response<proto::RegisterNodeResponse>, Status> {
     let command = parse_registration(request.get_ref())?;
-    if let Command::RegisterNode { id, .. } = &command {
+    if let Command::RegisterNode { id, incarnation, .. } = &command {
         access::check_node(access::allowed_node(&request).as_ref(), id)?;
+        reject_copy(api, id, *incarnation, &sender_host(&request)).await?;
     }
     let register = async {
         let version = version_of(check_reply(api.handle.register(command).await?)?)?;
@@ -31,6 +38,25 @@ pub(crate) async fn register(
     };
     api.respond_or_forward::<proto::RegisterNodeRequest>(register.await, request)
         .await
+}
+
+/// Returns an error if an earlier run of the agent sends another heartbeat, so that a cloned host cannot take its node.
+async fn reject_copy(api: &Api, node: &NodeId, incarnation: Incarnation, host: &str) -> Result<(), Status> {
+    let start = Instant::now().into_std();
+    loop {
+        let now = Instant::now().into_std();
+        let heartbeat = (api.leadership).read(|state| state.leases.earlier_run(node, incarnation, now));
+        match heartbeat.flatten() {
+            None => return Ok(()),
+            Some(time) if time <= start => sleep(COPY_CHECK_INTERVAL).await,
+            Some(_) => {
+                tracing::warn!(%node, host, "ignoring a copy of an agent: stop it");
+                (api.leadership)
+                    .modify(|state| state.hosts.record_copy(Role::Agent, node.as_str(), host, now));
+                return Err(Status::aborted(format!("another agent runs as node {node}")));
+            }
+        }
+    }
 }
 
 pub(crate) async fn drain(

@@ -125,9 +125,12 @@ fn host_health((survey, expiries): (HostSurvey, Vec<Expiry>)) -> proto::StatusRe
         has_wrong_clock: host.has_wrong_clock(),
         disks: host.disks.iter().map(Into::into).collect(),
         name: host.name,
+        has_early_certificate: host.has_early_certificate,
+        copy_hosts: host.copy_hosts,
     };
     let now = survey.clock_unix_ms;
     let expiry = |expiry: Expiry| proto::Expiry {
+        is_from_the_future: expiry.is_from_the_future(now),
         role: expiry.role.to_owned(),
         name: expiry.name,
         left_ms: difference(expiry.at_unix_ms, now),

@@ -23,6 +23,7 @@ use super::signing::{Signer, parse_signing_request};
 use super::tokens::optional_name;
 use crate::api::forward::{Failure, unexpected_reply};
 use crate::api::refusal::rejection_status;
+use crate::api::reports::hosts;
 use crate::api::{Api, invalid, origin};
 
 /// Maximum number of concurrent joins at one member. Each may need a request to the leader.
@@ -58,6 +59,12 @@ pub(crate) async fn join(
         ));
     }
     let signing = parse_signing_request(&message.signing_request)?;
+    if let Some(clock_unix_ms) = message.clock_unix_ms {
+        let previous = readmit::previous_certificate(api, &message.previous_cert_pem, &signing)?;
+        let previous = previous.ok_or_else(|| invalid("previous_cert_pem", "not that of a process"))?;
+        hosts::report_locked_out(api, &previous, clock_unix_ms).await;
+        return Ok(Response::new(proto::Certified::default()));
+    }
     let Some(signer) = Signer::of(api) else {
         return api.forward_to_issuer(request).await;
     };

@@ -34,8 +34,11 @@ pub(crate) async fn list(
     _: &proto::ListTokensRequest,
 ) -> Result<proto::ListTokensResponse, Failure> {
     let (model, now) = (api.read().await?, now_unix_ms());
-    let tokens = model.tokens.list();
-    let tokens = tokens.into_iter().map(|token| to_message(token, now)).collect();
+    let tokens = model.tokens.list().into_iter();
+    let tokens = tokens
+        .filter(|token| !token.has_long_expired(now))
+        .map(|token| to_message(token, now))
+        .collect();
     Ok(proto::ListTokensResponse { tokens })
 }
 

@@ -5,9 +5,11 @@ use std::time::{Duration, Instant};
 use mosec_api::proto;
 use mosec_scheduler::expiry::{Expiry, expiries};
 use mosec_scheduler::reports::hosts::HostSurvey;
+use mosec_scheduler::state::CertificateRecord;
 use mosec_scheduler::state::format::SIXTH;
 use mosec_telemetry::now_unix_ms;
-use mosec_tls::{Role, to_unix_ms};
+use mosec_tls::{Certificate, Role, to_unix_ms};
+use mosec_types::host::HostReport;
 use mosec_types::units::to_millis;
 use tonic::Request;
 
@@ -23,7 +25,7 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) async fn run(api: Api) {
     let report = async {
         loop {
-            send_report(&api).await;
+            send_report(&api, &api.host.report(), None).await;
             tokio::time::sleep(REPORT_INTERVAL).await;
         }
     };
@@ -37,14 +39,33 @@ pub(crate) async fn run(api: Api) {
     api.shutdown.run_until_cancelled(work).await;
 }
 
-async fn send_report(api: &Api) {
+/// Reports the clock of a process that takes its certificate for out of date, and so cannot reach the leader.
+pub(crate) async fn report_locked_out(api: &Api, certificate: &Certificate, clock_unix_ms: u64) {
+    let (model, record) = (api.model.borrow().clone(), CertificateRecord::from(certificate));
+    if record.is_revoked(&model.trust) || !model.identities.is_newest(&record) {
+        return;
+    }
+    let locked_out = proto::LockedOut {
+        role: certificate.peer().role.name().to_owned(),
+        name: certificate.peer().name.to_string(),
+        valid_from_unix_ms: to_unix_ms(certificate.validity.not_before),
+    };
+    let report = HostReport {
+        clock_unix_ms,
+        disks: Vec::new(),
+    };
+    let _ = tokio::time::timeout(REPORT_INTERVAL, send_report(api, &report, Some(locked_out))).await;
+}
+
+async fn send_report(api: &Api, report: &HostReport, locked_out: Option<proto::LockedOut>) {
     // Leaders of earlier releases do not know the call, and would log each attempt.
     if api.model.borrow().format < SIXTH && api.handle.leading_term().is_none() {
         return;
     }
     let request = proto::ReportHostRequest {
         member: api.handle.member,
-        host: Some((&api.host.report()).into()),
+        host: Some(report.into()),
+        locked_out,
     };
     if let Err(status) = api.report_host(Request::new(request)).await {
         tracing::debug!(%status, "cannot report this host to the leader");
@@ -56,12 +77,22 @@ pub(crate) async fn record(
     request: &proto::ReportHostRequest,
 ) -> Result<proto::ReportHostResponse, Failure> {
     let host = request.host.as_ref().ok_or_else(|| invalid("host", "missing"))?;
-    let name = format!("control-{}", request.member);
-    let recorded = api.leadership.modify(|state| {
-        state
-            .hosts
-            .record(Role::ControlPlane, &name, host.into(), Instant::now())
-    });
+    let now = Instant::now();
+    let recorded = match &request.locked_out {
+        Some(process) => {
+            let role = process.role.parse().map_err(|error| invalid("role", error))?;
+            let (clock, valid_from) = (host.clock_unix_ms, process.valid_from_unix_ms);
+            (api.leadership).modify(|state| {
+                state
+                    .hosts
+                    .record_locked_out(role, &process.name, clock, valid_from, now)
+            })
+        }
+        None => {
+            let name = format!("control-{}", request.member);
+            (api.leadership).modify(|state| state.hosts.record(Role::ControlPlane, &name, host.into(), now))
+        }
+    };
     recorded.ok_or_else(|| Failure::NotLeader(api.handle.leader()))?;
     Ok(proto::ReportHostResponse {})
 }

@@ -15,6 +15,7 @@ use tonic::{Request, Response, Status};
 
 use crate::access;
 use crate::api::address::valid_address;
+use crate::api::forward::sender_host;
 use crate::api::{Api, invalid};
 
 /// Maximum length of the ID that identifies one run of a gateway process.
@@ -56,6 +57,7 @@ pub(crate) async fn report(
     let report = GatewayReport {
         run: message.gateway.clone(),
         name: name.unwrap_or(run).to_owned(),
+        host: sender_host(&request),
         build: message.build.clone(),
         missing_features: Feature::missing_in(&message.features),
         is_shutting_down: message.ends,

@@ -212,6 +212,9 @@ impl LeaderState {
             self.leases.links.remove_gateway(&name);
             self.gateways.remove_run(&name, &run);
         } else if let Some(build) = &report.build {
+            if self.gateways.has_copy(&name, &run) {
+                self.hosts.record_copy(Role::Gateway, &name, &report.host, now);
+            }
             self.gateways
                 .record_report(&name, &run, build, report.missing_features, now);
             self.gateways.set_metrics(&name, report.metrics);
@@ -343,6 +346,8 @@ pub struct GatewayReport {
     pub run: String,
     /// Name of the gateway, for display.
     pub name: String,
+    /// The IP address of its connection, for display.
+    pub host: String,
     /// Build version. `None` if the gateway does not report regularly. Such gateways are not listed, because
     /// they would seem unreachable between reports.
     pub build: Option<String>,

@@ -4,9 +4,10 @@
 //! This data is displayed, and decides how many gateways share the limits of API keys. The state has only the names and
 //! builds, from which a new leader learns which gateways do not report to it (ADR 60).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use mosec_tls::Role;
 use mosec_types::feature::Features;
 
 use crate::state::{Command, Model};
@@ -36,6 +37,8 @@ pub struct Gateways {
 struct GatewayEntry {
     /// Identifies one run of the gateway process. Empty until the gateway reports to this leader.
     run: String,
+    /// The run that has reported before it.
+    earlier_run: String,
     build: String,
     missing_features: Features,
     last_report: Instant,
@@ -66,10 +69,17 @@ pub struct Gateway<'a> {
 }
 
 impl Gateways {
-    /// Returns the gateways of the previous leader. Each is listed when it reports, or becomes unreachable.
+    /// Returns the gateways of the previous leader, unless they are revoked. Each is listed when it reports, or becomes unreachable.
     pub fn take_over(model: &Model, now: Instant) -> Self {
         let mut gateways = Self::default();
-        for (name, build) in model.gateways.iter() {
+        let revoked = model.identities.records().map(|record| &record.certificate);
+        let revoked = revoked.filter(|it| it.peer.0.role == Role::Gateway && it.is_revoked(&model.trust));
+        let revoked = BTreeSet::from_iter(revoked.map(|it| it.peer.0.name.as_str()));
+        for (name, build) in model
+            .gateways
+            .iter()
+            .filter(|(name, _)| !revoked.contains(name.as_str()))
+        {
             gateways.record_report(name, "", build, Features::new(), now);
         }
         gateways
@@ -104,6 +114,13 @@ impl Gateways {
         self.entries.values().any(|entry| entry.run.is_empty())
     }
 
+    /// Returns whether another run has reported since the last report of this one, so that two processes have the name.
+    pub fn has_copy(&self, name: &str, run: &str) -> bool {
+        self.entries
+            .get(name)
+            .is_some_and(|entry| entry.earlier_run == run)
+    }
+
     /// Records a report by a `run` of the gateway `name`.
     pub fn record_report(
         &mut self,
@@ -115,8 +132,14 @@ impl Gateways {
     ) {
         self.entries
             .retain(|_, entry| now.saturating_duration_since(entry.last_report) < LISTED_FOR);
+        let earlier_run = match self.entries.remove(name) {
+            Some(known) if known.run == run => known.earlier_run,
+            Some(known) => known.run,
+            None => String::new(),
+        };
         let entry = GatewayEntry {
             run: run.to_owned(),
+            earlier_run,
             build: build.to_owned(),
             missing_features,
             last_report: now,

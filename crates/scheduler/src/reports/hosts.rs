@@ -1,4 +1,4 @@
-//! The clocks and disks of all processes (ADR 101). Does not read a clock: the caller passes `now`.
+//! The clocks, disks and copies of all processes (ADR 101). Does not read a clock: the caller passes `now`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -17,6 +17,10 @@ const MIN_READINGS: usize = 3;
 const REPORT_TTL: Duration = Duration::from_secs(15);
 /// Maximum number of processes, which is above the limits of nodes, gateways and members together.
 const MAX_PROCESSES: usize = 16 * 1024;
+/// Time for which the copy of an agent is shown. It stops itself, so operators would not see it otherwise.
+const STOPPED_COPY_TTL: Duration = Duration::from_secs(600);
+/// Maximum number of hosts that are shown for the copies of one process.
+const MAX_COPY_HOSTS: usize = 8;
 
 /// The recent reports, by the role and the name of their process.
 #[derive(Debug, Default)]
@@ -27,6 +31,10 @@ struct Reports {
     /// The clock in each report, and when that has arrived. Oldest first.
     readings: VecDeque<(u64, Instant)>,
     disks: Vec<Disk>,
+    /// The start of a certificate that it takes for out of date, and when that report has arrived.
+    valid_from: Option<(u64, Instant)>,
+    /// The hosts on which a second process with the name may run, and until when they are shown.
+    copy_hosts: BTreeMap<String, Instant>,
 }
 
 /// The hosts at one moment.
@@ -45,23 +53,71 @@ pub struct Host {
     /// Time by which its clock is ahead of the cluster's. `None` until it has sent enough reports.
     pub clock_offset_ms: Option<i64>,
     pub disks: Vec<Disk>,
+    /// The hosts on which a second process with its name may run.
+    pub copy_hosts: Vec<String>,
+    /// Whether a clock that was ahead has dated its certificate, so that it cannot connect again.
+    pub has_early_certificate: bool,
 }
 
 impl Hosts {
     pub fn record(&mut self, role: Role, name: &str, report: HostReport, now: Instant) {
+        if let Some(reports) = self.record_clock(role, name, report.clock_unix_ms, now) {
+            reports.disks = report.disks;
+        }
+    }
+
+    /// Records a process that takes its certificate for out of date. Connections that it already had may still work.
+    pub fn record_locked_out(
+        &mut self,
+        role: Role,
+        name: &str,
+        clock_unix_ms: u64,
+        valid_from_unix_ms: u64,
+        now: Instant,
+    ) {
+        if let Some(reports) = self.record_clock(role, name, clock_unix_ms, now) {
+            reports.valid_from = Some((valid_from_unix_ms, now));
+        }
+    }
+
+    fn record_clock(
+        &mut self,
+        role: Role,
+        name: &str,
+        clock_unix_ms: u64,
+        now: Instant,
+    ) -> Option<&mut Reports> {
         let process = (role, name.to_owned());
         if !self.0.get(&process).is_some_and(|known| known.is_recent(now)) {
             self.0.retain(|_, known| known.is_recent(now));
             if self.0.len() >= MAX_PROCESSES {
-                return;
+                return None;
             }
         }
         let reports = self.0.entry(process).or_default();
         if reports.readings.len() == READINGS {
             reports.readings.pop_front();
         }
-        reports.readings.push_back((report.clock_unix_ms, now));
-        reports.disks = report.disks;
+        reports.readings.push_back((clock_unix_ms, now));
+        Some(reports)
+    }
+
+    /// Records that the process on `host` has the name of another one that runs.
+    pub fn record_copy(&mut self, role: Role, name: &str, host: &str, now: Instant) {
+        let Some(reports) = self.0.get_mut(&(role, name.to_owned())) else {
+            return;
+        };
+        let ttl = if role == Role::Agent {
+            STOPPED_COPY_TTL
+        } else {
+            REPORT_TTL
+        };
+        reports
+            .copy_hosts
+            .retain(|known, until| now < *until && known != host);
+        if reports.copy_hosts.len() < MAX_COPY_HOSTS {
+            reports.copy_hosts.insert(host.to_owned(), now + ttl);
+        }
     }
 
     /// Compares the clocks with their median. If two are in the middle, the one that is closer to the leader's counts.
@@ -78,6 +134,10 @@ impl Hosts {
             name: name.clone(),
             clock_offset_ms: reports.clock(now).map(|clock| difference(clock, clock_unix_ms)),
             disks: reports.disks.clone(),
+            copy_hosts: reports.copy_hosts(now),
+            has_early_certificate: reports
+                .valid_from
+                .is_some_and(|(from, at)| from > clock_unix_ms && now < at + REPORT_TTL),
         };
         HostSurvey {
             clock_unix_ms,
@@ -89,6 +149,11 @@ impl Hosts {
 impl Reports {
     fn is_recent(&self, now: Instant) -> bool {
         self.readings.back().is_some_and(|&(_, at)| now < at + REPORT_TTL)
+    }
+
+    fn copy_hosts(&self, now: Instant) -> Vec<String> {
+        let recent = self.copy_hosts.iter().filter(|&(_, &until)| now < until);
+        recent.map(|(host, _)| host.clone()).collect()
     }
 
     /// Estimates what the clock shows `now`.

@@ -13,6 +13,7 @@ use rustls::server::ResolvesServerCert;
 use rustls::version::TLS13;
 use rustls::{ClientConfig, ServerConfig};
 
+pub use self::verify::ServerDates;
 use self::verify::{ClientVerifier, FingerprintVerifier, ServerVerifier};
 use crate::certificate::peer::Role;
 use crate::crypto::provider;
@@ -89,9 +90,14 @@ pub fn client_config(identity: impl Into<LiveIdentity>, alpn: &[u8]) -> Result<C
 }
 
 /// Returns a configuration for clients that have no certificate yet and only know the fingerprint of the CA.
-pub fn joining_config(fingerprint: Fingerprint, alpn: &[u8]) -> Result<ClientConfig, TlsError> {
+pub fn joining_config(
+    fingerprint: Fingerprint,
+    dates: ServerDates,
+    alpn: &[u8],
+) -> Result<ClientConfig, TlsError> {
     let verifier = FingerprintVerifier {
         fingerprint,
+        dates,
         provider: provider(),
     };
     let mut config = ClientConfig::builder_with_provider(provider())

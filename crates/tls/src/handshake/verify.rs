@@ -1,6 +1,7 @@
 //! Verifies the certificates of peers during a handshake, with the trust that an identity has at that time.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -14,6 +15,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::certificate::Certificate;
 use crate::certificate::peer::Role;
+use crate::certificate::validity::{Validity, to_unix_ms};
 use crate::fingerprint::Fingerprint;
 use crate::identity::live::LiveIdentity;
 
@@ -76,11 +78,20 @@ impl ServerCertVerifier for ServerVerifier {
     verify_signatures!();
 }
 
+/// Whether the certificate of a server must be valid by the clock of the client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ServerDates {
+    Checked,
+    /// The server may be the owner of an old key, so the client must send no secret and use no response.
+    Ignored,
+}
+
 /// Accepts servers that present a CA certificate with this fingerprint and a certificate issued by that CA. New
 /// clients use this, because they have no CA certificate yet.
 #[derive(Debug)]
 pub(super) struct FingerprintVerifier {
     pub(super) fingerprint: Fingerprint,
+    pub(super) dates: ServerDates,
     pub(super) provider: Arc<CryptoProvider>,
 }
 
@@ -104,6 +115,14 @@ impl ServerCertVerifier for FingerprintVerifier {
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone())
             .build()
             .map_err(|error| Error::General(error.to_string()))?;
+        let now = match self.dates {
+            ServerDates::Checked => now,
+            ServerDates::Ignored => {
+                let validity = Validity::from_certificate(end_entity)
+                    .map_err(|error| Error::General(error.to_string()))?;
+                UnixTime::since_unix_epoch(Duration::from_millis(to_unix_ms(validity.not_before)))
+            }
+        };
         verifier.verify_server_cert(end_entity, &[], server_name, ocsp_response, now)
     }
 

@@ -38,7 +38,7 @@ struct DiskReport {
 /// A problem of a host or an identity. The first three fields are the labels of `mosec_control_plane_warning`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Warning {
-    /// `clock`, `disk_filling`, `disk_full`, `expiring` or `expired`.
+    /// `clock`, `copy`, `disk_filling`, `disk_full`, `expiring` or `expired`.
     kind: String,
     role: String,
     name: String,
@@ -88,7 +88,8 @@ impl Warning {
 pub(super) fn warnings(hosts: &[proto::HostStatus], expiries: &[proto::Expiry]) -> Vec<Warning> {
     let mut warnings = Vec::new();
     for host in hosts {
-        warnings.extend(of_clock(host));
+        warnings.extend(of_clock(host).or_else(|| of_early_certificate(host)));
+        warnings.extend(of_copy(host));
         warnings.extend(host.disks.iter().filter_map(|disk| of_disk(host, &disk.into())));
     }
     warnings.extend(expiries.iter().map(of_expiry));
@@ -114,6 +115,27 @@ fn of_clock(host: &proto::HostStatus) -> Option<Warning> {
         describe_offset(offset.unsigned_abs(), offset > 0),
     );
     Some(Warning::new("clock", &host.role, &host.name, &message))
+}
+
+fn of_early_certificate(host: &proto::HostStatus) -> Option<Warning> {
+    host.has_early_certificate.then(|| {
+        let message = format!(
+            "the certificate of {} was renewed while a clock was ahead, and is not valid yet: run `mosectl ca renew`",
+            describe(&host.role, &host.name),
+        );
+        Warning::new("clock", &host.role, &host.name, &message)
+    })
+}
+
+fn of_copy(host: &proto::HostStatus) -> Option<Warning> {
+    (!host.copy_hosts.is_empty()).then(|| {
+        let message = format!(
+            "a copy of {} has run on {}: stop it, or empty its identity directory and let it join under another name",
+            describe(&host.role, &host.name),
+            host.copy_hosts.join(" or "),
+        );
+        Warning::new("copy", &host.role, &host.name, &message)
+    })
 }
 
 fn of_disk(host: &proto::HostStatus, disk: &Disk) -> Option<Warning> {
@@ -151,6 +173,13 @@ fn of_expiry(expiry: &proto::Expiry) -> Warning {
         "key" => format!("API key {name}"),
         _ => format!("the identity of {}", describe(role, name)),
     };
+    if expiry.is_from_the_future {
+        let message = format!(
+            "{subject} was created while a clock was ahead, and expires only in {time}: replace it, and run \
+             `mosectl key delete {name}`"
+        );
+        return Warning::new("clock", role, name, &message);
+    }
     let fix = match (role, has_expired) {
         ("authority", _) => "replace it with `mosectl ca rotate`".to_owned(),
         ("key", _) => format!("give its clients a new key, and run `mosectl key delete {name}`"),
@@ -213,6 +242,8 @@ mod tests {
             name: "a".into(),
             clock_offset_ms: Some(offset),
             has_wrong_clock: offset != 0,
+            copy_hosts: Vec::new(),
+            has_early_certificate: false,
             disks: vec![proto::Disk {
                 purpose: "data".into(),
                 path: "/data".into(),
@@ -240,6 +271,7 @@ mod tests {
             role: role.into(),
             name: "a".into(),
             left_ms,
+            is_from_the_future: false,
         };
         let expiries = [
             expiry("user", 240 * HOUR_MS),

@@ -62,18 +62,77 @@ def test_an_agent_serves_again_after_its_clock_was_set_back(flags: list[str]) ->
 
 @pytest.mark.long
 @pytest.mark.parametrize("offset", ["+5h", "-5h"])
-def test_of_two_agents_with_one_name_the_earlier_clock_exits(offset: str) -> None:
+def test_of_two_agents_with_one_name_the_second_exits_whatever_its_clock(offset: str) -> None:
     with Cluster() as cluster:
         cluster.start(gateways=0)
-        first = cluster.daemons["agent-1"]
         second = cluster.start_agent(2, "--identity=agent-1-identity", env=false_clock(cluster, offset))
-        earlier, later = (first, second) if offset == "+5h" else (second, first)
-        assert "give each agent its own name" in earlier.result(1)
-        later.assert_running()
+        assert "give each agent its own name" in second.result(1)
+        cluster.daemons["agent-1"].assert_running()
+
+
+def test_a_process_that_its_clock_locks_out_is_named() -> None:
+    with Cluster() as cluster:
+        cluster.start(agents=2)
+        clocks = {"agent-1": Clock(cluster.directory / "a", "+400d"), "gateway-1": Clock(cluster.directory / "g", "-5y")}
+        for name in clocks:
+            cluster.stop(name)
+        cluster.start_agent(1, env=clocks["agent-1"].env)
+        cluster.start_gateway(1, env=clocks["gateway-1"].env)
+        text = wait_for_warnings(cluster, "clock agent agent-1", "clock gateway gateway-1")
+        assert "the clock of node agent-1 is 400 days ahead" in text
+        for clock in clocks.values():
+            clock.set("+0")
+        wait_for_warnings(cluster)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("offset", ["+200d", "-20h"])
+def test_a_certificate_that_was_renewed_with_wrong_dates_is_named_until_it_is_replaced() -> None:
+    with Cluster() as cluster:
+        clock = Clock(cluster.directory / "clock")
+        cluster.start_member(env=clock.env)
+        agent = cluster.start_agent(env=clock.env)
+        cluster.wait_until_ready()
+        clock.set("+300d")
+        agent.wait_for_log("certificate renewed")
+        clock.set("+0")
+        assert "node agent-1 was renewed while a clock was ahead" in wait_for_warnings(cluster, "clock agent agent-1")
+        cluster.mosectl("ca", "renew")
+        agent.wait_for_log("joined the cluster")
+        wait_for_warnings(cluster)
+
+
+@pytest.mark.long
+def test_processes_renew_each_time_that_all_clocks_advance() -> None:
+    with Cluster() as cluster:
+        clock = Clock(cluster.directory / "clock")
+        cluster.start_member(env=clock.env)
+        agent = cluster.start_agent(env=clock.env)
+        cluster.wait_until_ready()
+        for renewals, days in enumerate([300, 370, 440], 1):
+            clock.set(f"+{days}d")
+            cluster.wait_until(lambda count=renewals: agent.output.count("certificate renewed") == count, "a renewal")
+
+
+@pytest.mark.long
+def test_a_leader_that_was_ahead_leaves_no_credential_that_works_too_long() -> None:
+    with Cluster() as cluster:
+        clock = Clock(cluster.directory / "clock")
+        cluster.start_member(env=clock.env)
+        cluster.wait_until_ready()
+        tokens = {name: cluster.mosectl("token", "create", "--role=viewer", f"--name={name}") for name in ("ann", "bo")}
+        clock.set("+30d")
+        wait_for_warnings(cluster, "clock client mosectl")
+        cluster.mosectl("revoke", "user/ann", "--force")
+        cluster.mosectl("token", "create", "--role=agent")
+        cluster.mosectl("key", "create", "--name=short", "--expires=1h")
+        clock.set("+0")
+        assert "API key short was created while a clock was ahead" in wait_for_warnings(cluster, "clock key short")
+        states = {token["id"]: token["state"] for token in cluster.json("token", "list")}
+        assert [states[token.split("_")[1]] for token in tokens.values()] == ["revoked", "open"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("offset", ["+20d", "-20h"])
 def test_changes_under_a_wrong_leader_can_be_undone_after_the_correction(offset: str) -> None:
     with Cluster() as cluster:
         clock = Clock(cluster.directory / "clock")

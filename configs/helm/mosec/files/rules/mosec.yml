@@ -215,8 +215,16 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The clock of {{ $labels.name }} is wrong
-          description: The clock of {{ $labels.role }} {{ $labels.name }} differs from those of the other processes by 10 seconds or more.
+          description: The clock of {{ $labels.role }} {{ $labels.name }} differs from those of the other processes by 10 seconds or more. For a key, a wrong clock has set its expiry.
           action: Run `mosectl status` to see the difference. Enable NTP on the host, and keep its hardware clock in UTC.
+      - alert: MosecProcessCopied
+        expr: max by (role, name) (mosec_control_plane_warning{kind="copy"})
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: There is a copy of {{ $labels.name }}
+          description: A second process has used the identity of {{ $labels.role }} {{ $labels.name }}, for example on a cloned host.
+          action: Run `mosectl status` to see its host. Stop the copy, or let it join under another name.
       - alert: MosecDiskFilling
         expr: max by (role, name) (mosec_control_plane_warning{kind="disk_filling"})
         for: 5m

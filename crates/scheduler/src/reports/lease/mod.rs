@@ -51,6 +51,8 @@ pub struct Lease {
     pub incarnation: Incarnation,
     /// Time of the last heartbeat received by this leader.
     pub last_heartbeat: Option<Instant>,
+    /// Whether the stream of that heartbeat has ended.
+    is_disconnected: bool,
     /// Start of the lease, used until the first heartbeat arrives.
     granted: Instant,
     pub workers: Vec<WorkerStatus>,
@@ -86,6 +88,7 @@ impl Lease {
         Self {
             incarnation,
             last_heartbeat: None,
+            is_disconnected: false,
             granted,
             workers: Vec::new(),
             settings: AgentSettings::default(),
@@ -209,6 +212,7 @@ impl Leases {
             }
         }
         lease.last_heartbeat = Some(now);
+        lease.is_disconnected = false;
         lease.granted = now;
         lease.workers = workers;
         lease.settings = AgentSettings::default();
@@ -230,6 +234,20 @@ impl Leases {
             lease.stopping_since = settings.stopping_gpus.keys().map(since).collect();
             lease.settings = settings;
         }
+    }
+
+    /// Records that a stream of heartbeats has ended. The lease stays, because the agent may open another one.
+    pub fn disconnect(&mut self, node: &NodeId) {
+        if let Some(lease) = self.leases.get_mut(node) {
+            lease.is_disconnected = true;
+        }
+    }
+
+    /// Returns the last heartbeat of a run before `incarnation`, if that run may still be sending them.
+    pub fn earlier_run(&self, node: &NodeId, incarnation: Incarnation, now: Instant) -> Option<Instant> {
+        let lease = self.leases.get(node)?;
+        let may_run = lease.incarnation < incarnation && !lease.is_disconnected && self.is_fresh(lease, now);
+        lease.last_heartbeat.filter(|_| may_run)
     }
 
     /// Returns the nodes that lack features of this build, with these features.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mosec_types::{NodeId, RotationStep};
 
 use super::Effect;
-use crate::state::format::THIRD;
+use crate::state::format::{SIXTH, THIRD};
 use crate::state::limits::MAX_REVOCATIONS;
 use crate::state::model::Model;
 use crate::state::model::audit::Origin;
@@ -17,6 +17,10 @@ pub(super) fn create_token(model: &mut Model, token: NewToken, origin: Origin) -
     // Members of earlier releases keep these tokens, and all members must have the same state.
     if model.format >= THIRD {
         model.tokens.forget_revoked(origin.at_unix_ms);
+    }
+    // A leader whose clock is ahead must not remove valid tokens.
+    if model.format < SIXTH || model.tokens.is_full() {
+        model.tokens.forget_expired(origin.at_unix_ms);
     }
     model.tokens.create(token, origin)?;
     Ok(Effect::ChangedOutsideTopology)
@@ -114,7 +118,13 @@ pub(super) fn revoke(
         return Err(Refusal::TooManyRevocations(MAX_REVOCATIONS));
     }
     let until = until_unix_ms.unwrap_or_else(|| {
-        model.tokens.revoke_account(&account, origin);
+        // A token that seems to have expired is open again if the leader's clock is set back.
+        let open_at = if model.format >= SIXTH {
+            0
+        } else {
+            origin.at_unix_ms
+        };
+        model.tokens.revoke_account(&account, origin, open_at);
         origin
             .at_unix_ms
             .max(model.identities.last_created(&account).unwrap_or(0))

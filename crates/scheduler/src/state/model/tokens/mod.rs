@@ -147,6 +147,11 @@ impl Token {
         }
     }
 
+    /// Returns whether the token is no longer listed, and may be removed.
+    pub fn has_long_expired(&self, now_unix_ms: u64) -> bool {
+        self.new.expires_at_unix_ms.saturating_add(EXPIRED_TOKEN_TTL_MS) <= now_unix_ms
+    }
+
     /// Returns whether the token has more than twice its lifetime left, because a leader whose clock was ahead has created
     /// it. The leader checks this before it logs a use, because earlier releases must apply the log in the same way.
     pub fn is_from_the_future(&self, now_unix_ms: u64) -> bool {
@@ -234,9 +239,6 @@ impl Tokens {
 
     pub(crate) fn create(&mut self, token: NewToken, origin: Origin) -> Result<(), Refusal> {
         let refused = |problem| refusal(&token.id, problem);
-        let now = origin.at_unix_ms;
-        self.by_id
-            .retain(|_, known| known.new.expires_at_unix_ms.saturating_add(EXPIRED_TOKEN_TTL_MS) > now);
         if token.role.parse::<Role>().is_err() {
             return Err(refused(TokenProblem::UnknownRole(token.role.clone())));
         }
@@ -258,6 +260,14 @@ impl Tokens {
         Ok(())
     }
 
+    pub(crate) fn is_full(&self) -> bool {
+        self.by_id.len() >= MAX_TOKENS
+    }
+
+    pub(crate) fn forget_expired(&mut self, now_unix_ms: u64) {
+        self.by_id.retain(|_, token| !token.has_long_expired(now_unix_ms));
+    }
+
     /// Removes tokens that were revoked long ago. Those without an expiry would otherwise stay forever.
     pub(crate) fn forget_revoked(&mut self, now_unix_ms: u64) {
         let is_recent =
@@ -276,13 +286,14 @@ impl Tokens {
         Ok(())
     }
 
-    /// Revokes the open tokens that are for an account or that it has created, and keeps it from repeating its joins.
-    pub(crate) fn revoke_account(&mut self, account: &str, origin: &Origin) {
+    /// Revokes the tokens that are for an account or that it has created, if they are open at `open_at_unix_ms`. Also keeps
+    /// the account from repeating its joins.
+    pub(crate) fn revoke_account(&mut self, account: &str, origin: &Origin, open_at_unix_ms: u64) {
         for token in self.by_id.values_mut().map(Arc::make_mut) {
             let owner = token.new.role.parse().ok().zip(token.new.name.clone());
             let is_for = owner.is_some_and(|(role, name)| PeerIdentity { role, name }.account() == account);
             let is_from = account.strip_prefix("user/") == Some(&token.created.by);
-            if (is_for || is_from) && token.state(origin.at_unix_ms) == TokenState::Open {
+            if (is_for || is_from) && token.state(open_at_unix_ms) == TokenState::Open {
                 token.revoked = Some(origin.clone());
             }
             let uses = token

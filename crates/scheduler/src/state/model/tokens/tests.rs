@@ -186,6 +186,7 @@ fn tokens_are_unique_limited_and_removed_after_a_week() {
     let mut state = model_with_token(|_| {});
     let mut create = |id: &str, hash: &str, at| {
         let new = token(|token| (token.id, token.secret_hash) = (id.into(), hash.into()));
+        state.tokens.forget_expired(at);
         state.tokens.create(new, origin(at)).map_err(problem)
     };
     assert_eq!(create("t", "hash", 0), Ok(()));

@@ -1,0 +1,51 @@
+"""Starts agents and gateways with the identity of one that runs."""
+
+import shutil
+
+from host_warnings import pipeline, wait_for_metric, wait_for_warnings
+from kit import Cluster, Load, Process, call, free_address
+
+
+def copy_identity(cluster: Cluster, name: str) -> str:
+    shutil.copytree(cluster.directory / f"{name}-identity", cluster.directory / f"copy-of-{name}")
+    return f"--identity=copy-of-{name}"
+
+
+def start_copy_of_agent(cluster: Cluster) -> Process:
+    """The copy advertises the address of the original, as a cloned host does."""
+    own = ("--listen", "--admin", "--identity")
+    command = [flag for flag in cluster.daemons["agent-1"].process.args if not flag.startswith(own)]
+    addresses = f"--listen={free_address()}", f"--advertise={cluster.addresses['agent-1']}"
+    return cluster.start_command(*command, *addresses, copy_identity(cluster, "agent-1"))
+
+
+def test_copies_are_named_and_disturb_no_request() -> None:
+    with Cluster(members=3) as cluster:
+        cluster.start()
+        cluster.deploy(pipeline("p"))
+        (before,) = cluster.status()["nodes"]
+        with Load(lambda url=cluster.url: call(f"{url}/p", 1)):
+            agent = start_copy_of_agent(cluster)
+            cluster.start_gateway(2, copy_identity(cluster, "gateway-1"))
+            text = wait_for_warnings(cluster, "copy agent agent-1", "copy gateway gateway-1")
+            assert "a copy of node agent-1 has run on 127.0.0.1: stop it" in text
+            assert wait_for_metric(cluster, "warning", kind="copy", role="gateway", name="gateway-1") == 1
+            cluster.stop("gateway-2")
+            assert "another agent runs as node agent-1" in agent.result(1)
+        (after,) = cluster.status()["nodes"]
+        assert after["incarnation"] == before["incarnation"]
+        wait_for_warnings(cluster, "copy agent agent-1")
+
+
+def test_a_restart_is_no_copy() -> None:
+    with Cluster() as cluster:
+        cluster.start()
+        for _ in range(3):
+            (before,) = cluster.status()["nodes"]
+            cluster.kill("agent-1")
+            cluster.kill("gateway-1")
+            cluster.start_agent()
+            cluster.start_gateway()
+            cluster.wait_until_ready()
+            assert cluster.status()["nodes"][0]["incarnation"] > before["incarnation"]
+        assert [each for each in cluster.status()["warnings"] if each["kind"] == "copy"] == []
