@@ -53,15 +53,18 @@ groups:
             / (1 - scalar(mosec:slo_objective:ratio))
 
       # Require five failures in the long window, because one failure is a large share of few requests. Count them
-      # instead of using the average rate, which ignores the time before a new pipeline had requests.
+      # instead of using the average rate, which ignores the time before a new pipeline had requests. The last
+      # condition ends the alert when the pipeline is deleted.
       - alert: MosecErrorBudgetBurnsFast
         expr: |
           (
             mosec:gateway_error_budget:burn_rate1h > 14.4 and mosec:gateway_error_budget:burn_rate5m > 14.4
               and sum by (pipeline) (increase(mosec_gateway_requests_total{code=~"5..|408|429"}[1h])) >= 5
+              and group by (pipeline) (mosec_gateway_requests_total)
           ) or (
             mosec:gateway_error_budget:burn_rate6h > 6 and mosec:gateway_error_budget:burn_rate30m > 6
               and sum by (pipeline) (increase(mosec_gateway_requests_total{code=~"5..|408|429"}[6h])) >= 5
+              and group by (pipeline) (mosec_gateway_requests_total)
           )
         for: 1m
         labels: {severity: critical}
@@ -79,9 +82,11 @@ groups:
           (
             mosec:gateway_error_budget:burn_rate1d > 3 and mosec:gateway_error_budget:burn_rate2h > 3
               and sum by (pipeline) (increase(mosec_gateway_requests_total{code=~"5..|408|429"}[1d])) >= 5
+              and group by (pipeline) (mosec_gateway_requests_total)
           ) or (
             mosec:gateway_error_budget:burn_rate3d > 1 and mosec:gateway_error_budget:burn_rate6h > 1
               and sum by (pipeline) (increase(mosec_gateway_requests_total{code=~"5..|408|429"}[3d])) >= 5
+              and group by (pipeline) (mosec_gateway_requests_total)
           )
         for: 15m
         labels: {severity: warning}

@@ -16,6 +16,15 @@ tests:
         exp_samples:
           - labels: 'ALERTS{alertname="MosecErrorBudgetBurnsFast", alertstate="firing", severity="critical", pipeline="ocr"}'
             value: 1
+  - name: a pipeline that failed is deleted
+    interval: 1m
+    input_series:
+      - series: mosec_gateway_requests_total{job="mosec-gateway", instance="gateway-1", pipeline="ocr", revision="1", route="/inference", code="500"}
+        values: 0+300x10 stale
+    promql_expr_test:
+      - expr: ALERTS{alertname=~"MosecErrorBudget.*", alertstate="firing"}
+        eval_time: 20m
+        exp_samples: []
   - name: one request in a hundred times out for eight hours
     interval: 1m
     input_series:

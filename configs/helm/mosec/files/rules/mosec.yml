@@ -215,7 +215,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The clock of {{ $labels.name }} is wrong
-          description: The clock of {{ $labels.role }} {{ $labels.name }} differs from those of the other processes by 10 seconds or more. For a key, a wrong clock has set its expiry.
+          description: The clock of {{ $labels.role }} {{ $labels.name }} differs from those of the other processes by 10 seconds or more, or a wrong clock has dated its certificate or key.
           action: Run `mosectl status` to see the difference. Enable NTP on the host, and keep its hardware clock in UTC.
       - alert: MosecProcessCopied
         expr: max by (role, name) (mosec_control_plane_warning{kind="copy"})
