@@ -87,7 +87,7 @@ impl JobFamilies {
                  unavailable, or the gateway stopped) or cancelled (also if the job expired or was taken over).",
                 &["pipeline", "route", "result"],
             )?,
-            wait: histograms("mosec_gateway_job_wait_seconds", "Time from the submission of a job to the attempt that finished it.")?,
+            wait: histograms("mosec_gateway_job_wait_seconds", "Time from the submission of a finished job until a gateway last took it from the store.")?,
             run: histograms("mosec_gateway_job_run_seconds", "Duration of the attempt that finished a job.")?,
             store_down: registry.gauge("mosec_gateway_job_store_down", "Whether the gateway needs its job store and cannot use it.")?,
             store_bytes: registry.gauge("mosec_gateway_job_store_bytes", "Size of the jobs, results and files in the store.")?,

@@ -219,27 +219,26 @@ impl RevisionMetrics {
     pub(crate) fn count_request(&self, route: RouteIndex, status: u16) {
         match self.successful.get(usize::from(route.0)) {
             Some(counter) if status == 200 => counter.inc(),
-            _ => {
-                self.recent.count_status(status);
-                if !(may_repeat_job(status) && super::jobs::is_attempt()) {
-                    self.requests(route, status).inc();
-                }
-            }
+            // Rollouts still see this attempt, because they read `traffic`.
+            _ if may_repeat_job(status) && super::jobs::is_attempt() => {}
+            _ => self.count_other_status(route, status),
         }
     }
 
     /// Counts the final status of a job, unless [`Self::count_request`] has counted it with the attempt.
     pub(crate) fn count_finished_job(&self, route: RouteIndex, status: u16) {
         if may_repeat_job(status) {
-            self.requests(route, status).inc();
+            self.count_other_status(route, status);
         }
     }
 
-    fn requests(&self, route: RouteIndex, status: u16) -> IntCounter {
+    /// Counts a status other than 200, both for Prometheus and for `mosectl status`.
+    fn count_other_status(&self, route: RouteIndex, status: u16) {
+        self.recent.count_status(status);
         let revision = self.revision.to_string();
         let status = status.to_string();
         let labels = [self.pipeline.name.as_str(), &revision, self.path(route), &status];
-        self.families.requests.owned_by(&self.owner, &labels)
+        self.families.requests.owned_by(&self.owner, &labels).inc();
     }
 
     /// Counts a response in MOSEC's metric. `status`: the status in its head.

@@ -1,6 +1,6 @@
 //! Runs the steps of an operation on the job store, through a cluster or directly.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
 use mosec_cli::failure::{Failure, Result, VERSION_MISMATCH, new_call_failure};
@@ -13,6 +13,12 @@ use crate::connect::{Cluster, check_scope};
 use crate::report::jobs::{Changes, Details, Errors, List};
 
 pub(crate) const DEFAULT_ERROR_LIMIT: usize = 1000;
+/// The age that the backlog in a gateway's report may have. Gateways read it four times a second.
+const BACKLOG_AGE: Duration = Duration::from_millis(500);
+/// Gateways report each second, so a longer wait means that one of them is stalled.
+const MAX_REPORT_WAIT: Duration = Duration::from_secs(3);
+/// The status of a large cluster is large, so it is read only a few times.
+const STATUS_PAUSE: Duration = Duration::from_millis(600);
 /// The errors of a batch are as much work as those of this many jobs.
 const JOBS_PER_BATCH: usize = 100;
 
@@ -123,13 +129,7 @@ impl Source<'_> {
         }
         merge_errors(&mut report.errors);
         if let (Self::Cluster(cluster), None) = (self, id) {
-            let Conditions { pipeline, route, .. } = conditions;
-            let revisions = cluster.client.status().await?.deployments;
-            let selected = revisions.iter().flat_map(|it| &it.backlogs).filter(|it| {
-                pipeline.as_ref().is_none_or(|name| name.as_str() == it.pipeline)
-                    && route.as_ref().is_none_or(|path| *path == it.path)
-            });
-            report.repeating = Some(selected.map(|it| it.repeating).sum());
+            report.repeating = Some(count_repeating(cluster, conditions, !report.errors.is_empty()).await?);
         }
         Ok(report)
     }
@@ -231,6 +231,34 @@ impl Source<'_> {
             Some(error) => Err(anyhow!(error).into()),
             None => Ok(serde_json::from_str(&response.answer).context(VERSION_MISMATCH)?),
         }
+    }
+}
+
+/// Returns the number of jobs that have failed and will run again.
+///
+/// A job that has just failed for the last time is still among them in the last report of its gateway. If the caller
+/// `has_failures` to show, this therefore waits for newer reports.
+async fn count_repeating(cluster: &Cluster, conditions: &Conditions, has_failures: bool) -> Result<u64> {
+    let Conditions { pipeline, route, .. } = conditions;
+    let began = Instant::now();
+    loop {
+        let waited = began.elapsed();
+        let status = cluster.client.status().await?;
+        let selected = status
+            .deployments
+            .iter()
+            .flat_map(|it| &it.backlogs)
+            .filter(|it| {
+                pipeline.as_ref().is_none_or(|name| name.as_str() == it.pipeline)
+                    && route.as_ref().is_none_or(|path| *path == it.path)
+            });
+        let count = selected.map(|it| it.repeating).sum();
+        let mut reachable = status.gateways.iter().filter(|it| !it.is_unreachable);
+        let is_current = reachable.all(|it| Duration::from_millis(it.last_contact_ms) + BACKLOG_AGE < waited);
+        if count == 0 || !has_failures || is_current || waited > MAX_REPORT_WAIT {
+            return Ok(count);
+        }
+        tokio::time::sleep(STATUS_PAUSE).await;
     }
 }
 
