@@ -21,6 +21,8 @@ from parts import (
 
 MEMBER = '{instance=~"$member"}'
 PREFIX = "mosec_control_plane_"
+# Six figures fill the first row.
+FIGURE_WIDTH = 4
 # The same numbers as in the alert MosecQuorumAtRisk.
 VOTERS = f"(max({PREFIX}voters) or max({PREFIX}members))"
 VOTERS_UP = f'sum(up{{job="mosec-control-plane"}} unless on (job, instance) {PREFIX}voter == 0)'
@@ -53,23 +55,30 @@ NOW = [
         "none",
         f"{PREFIX}leader == 1",
         name="{{instance}}",
+        width=FIGURE_WIDTH,
     ),
     stat(
         "Members up",
         "Members that Prometheus can scrape. A majority must be up.",
         "none",
         'sum(up{job="mosec-control-plane"})',
+        width=FIGURE_WIDTH,
     ),
-    stat("Members", "Members of the control plane, including those that are down.", "none", f"max({PREFIX}members)"),
+    stat(
+        "Members",
+        "Members of the control plane, including those that are down.",
+        "none",
+        f"max({PREFIX}members)",
+        width=FIGURE_WIDTH,
+    ),
     stat(
         "May fail",
         "Number of additional members that can fail before there is no majority.",
         "none",
         f"{VOTERS_UP} - floor({VOTERS} / 2) - 1",
         thresholds={float("-inf"): CRITICAL, 0: WARNING, 1: HEALTHY},
+        width=FIGURE_WIDTH,
     ),
-    stat("Latest term", "Number of the current term. Each election increases it.", "none", f"max({PREFIX}term)"),
-    stat("Largest store", "Size of the largest log store.", "bytes", f"max({PREFIX}store_bytes)"),
     stat(
         "Contact losses",
         "Number of times within the last hour that a node was unreachable for three seconds. Short interruptions have"
@@ -77,6 +86,7 @@ NOW = [
         "none",
         f"sum(increase({PREFIX}leases_lost_total[1h]))",
         thresholds={1: WARNING},
+        width=FIGURE_WIDTH,
         decimals=0,
     ),
     stat(
@@ -87,6 +97,7 @@ NOW = [
         days_until("min(mosec_certificate_expiry_timestamp_seconds)"),
         decimals=0,
         thresholds=EXPIRY_COLORS,
+        width=FIGURE_WIDTH,
     ),
 ]
 
@@ -118,34 +129,23 @@ LEADER = [
 
 LOG = [
     graph(
-        "Entries not applied",
-        "Log entries that a member has stored but not applied yet.",
-        "none",
-        Query(f"{PREFIX}apply_lag_entries{MEMBER}", "{{instance}}"),
-        thresholds={1000: CRITICAL},
-        width=6,
-    ),
-    graph(
         "Entries not replicated",
         "Log entries of the leader that a member does not have yet.",
         "none",
         Query(reported_by_leader("replication_lag_entries", "member"), "member {{member}}"),
         thresholds={1000: CRITICAL},
-        width=6,
     ),
     graph(
         "Entries since the snapshot",
         "Log entries that a member must read when it starts. Each snapshot resets the number.",
         "none",
         Query(f"{PREFIX}last_applied_index{MEMBER} - {PREFIX}snapshot_index", "{{instance}}"),
-        width=6,
     ),
     graph(
         "Store",
         "Size of each member's log store on disk.",
         "bytes",
         Query(f"{PREFIX}store_bytes{MEMBER}", "{{instance}}"),
-        width=6,
     ),
 ]
 

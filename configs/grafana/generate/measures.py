@@ -109,9 +109,10 @@ def utilization_graph(by: str, selector: str, legend: str, links: Links = ()) ->
 def worker_time_graph(by: str, selector: str, legend: str, links: Links = ()) -> timeseries.Panel:
     return graph(
         "Worker time",
-        "Time that a worker needs for a batch.",
+        "Time that a worker needs for a batch. The scale is logarithmic.",
         "s",
         *quantiles("mosec_agent_worker_seconds", by, selector, legend),
+        logarithmic=True,
         links=links,
     )
 
@@ -134,6 +135,8 @@ def workers_graph(by: str, selector: str, legend: str, links: Links = ()) -> tim
         "none",
         Query(ready, legend, keep_zero=True),
         Query(f"{placed} - {ready}", f"{legend} not ready"),
+        # Stages often have equal numbers, whose lines would hide each other.
+        stacked=True,
         decimals=0,
         links=links,
     )

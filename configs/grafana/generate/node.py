@@ -133,11 +133,10 @@ AGENT = [
     ),
     measures.disks_graph(HOST),
     graph(
-        "Stored files",
-        "Size of the model files and the worker logs that the agent keeps.",
+        "Model files",
+        "Size of the model files on the node, including unused ones that are kept for rollbacks.",
         "bytes",
-        Query(f"mosec_agent_model_cache_bytes{NODE}", "{{instance}} models"),
-        Query(f"mosec_agent_output_bytes{NODE}", "{{instance}} logs"),
+        Query(f"mosec_agent_model_cache_bytes{NODE}", "{{instance}}"),
     ),
     graph(
         "Arena fill",
@@ -176,8 +175,11 @@ LINKS = [
         "Sent and received",
         "Bytes per second to and from the node.",
         "Bps",
-        Query(links_to_node("rate(mosec_link_sent_bytes_total{links}[$__rate_interval])"), LINK_NAME + " sent"),
-        Query(links_to_node("rate(mosec_link_received_bytes_total{links}[$__rate_interval])"), LINK_NAME + " received"),
+        Query(links_to_node("rate(mosec_link_sent_bytes_total{links}[$__rate_interval])"), LINK_NAME),
+        Query(
+            links_to_node("rate(mosec_link_received_bytes_total{links}[$__rate_interval])"),
+            "{{instance}} from {{node}}",
+        ),
         width=6,
     ),
     graph(

@@ -119,6 +119,7 @@ ALERTS = table(
         )
     ],
     key_width=270,
+    empty="No alerts",
     width=ALERTS_WIDTH,
     height=PIPELINES_HEIGHT + HOSTS_HEIGHT,
 )

@@ -227,17 +227,24 @@ def table(
     link: tuple[str, str, str] | None = None,
     ascending: bool = False,
     key_width: int | None = None,
+    empty: str = "",
     width: int = WIDTH,
     height: int = HEIGHT,
 ) -> table_builders.Panel:
-    """Returns a table with current values, sorted by the first of `columns`, which must have a value for each row.
+    """Returns a table with current values, sorted by the first two `columns`. The first needs a value for each row.
 
     `keys`: labels that identify a row, with the titles of their columns. `link`: dashboard to open for a row, its
-    variable, and the key that sets the variable. `key_width`: pixels of the first key.
+    variable, and the key that sets the variable. `key_width`: pixels of the first key. `empty`: text of a table
+    without rows.
     """
     panel = table_builders.Panel().title(title).description(description).unit("none").datasource(DATA_SOURCE)
-    panel = panel.height(height).span(width).no_value("-").min_width(MIN_COLUMN_WIDTH)
-    panel = panel.sort_by([common_builders.TableSortByFieldState().display_name(columns[0].title).desc(not ascending)])
+    panel = panel.height(height).span(width).no_value(empty or "-").min_width(MIN_COLUMN_WIDTH)
+    if empty:
+        # Grafana would also put the text into each empty cell.
+        for key in keys.values():
+            panel = panel.override_by_name(key, _properties({"noValue": "-"}))
+    sort_state = common_builders.TableSortByFieldState
+    panel = panel.sort_by([sort_state().display_name(column.title).desc(not ascending) for column in columns[:2]])
     # Grafana omits the query's letter if only one query has data.
     titles = keys | {"Value": columns[0].title}
     for index, column in enumerate(columns):

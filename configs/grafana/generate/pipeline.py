@@ -49,6 +49,16 @@ def mean_latency(by: str, selector: str) -> str:
     return f"{parts} / on (pipeline) group_left () ({requests} > 0)"
 
 
+def start_wait(q: float) -> str:
+    """Returns a quantile of the waits for a start.
+
+    A histogram appears with its first observations, which a rate would miss. Here, these are a whole start.
+    """
+    buckets = f"mosec_gateway_start_wait_seconds_bucket{PIPELINE}"
+    added = f"({buckets} unless {buckets} offset $__rate_interval) or increase({buckets}[$__rate_interval])"
+    return f"histogram_quantile({q}, sum by (le, pipeline) ({added})) >= 0"
+
+
 def dashboard():
     return build_dashboard(
         "pipeline",
@@ -309,7 +319,7 @@ SCALING = [
         "Wait for a start",
         "Time that held requests waited. The other latencies do not include it.",
         "s",
-        *quantiles("mosec_gateway_start_wait_seconds", "pipeline", PIPELINE, "{{pipeline}}"),
+        *(Query(start_wait(q), f"{{{{pipeline}}}} p{q * 100:g}", keep_zero=True) for q in (0.5, 0.99)),
     ),
 ]
 
