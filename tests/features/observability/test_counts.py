@@ -11,7 +11,11 @@ from live_cluster import SERVICE
 
 
 def manifest(cluster: Cluster, worker: str = "Sleep") -> dict[str, Any]:
-    stage = {"name": "work", "worker": f"measured:{worker}", "args": {"log": cluster.directory / "log", "stage": "work"}}
+    stage = {
+        "name": "work",
+        "worker": f"measured:{worker}",
+        "args": {"log": cluster.directory / "log", "stage": "work"},
+    }
     return {"pipeline": "work", "source": SERVICE, "stages": [stage], "routes": [{"path": "/work", "jobs": True}]}
 
 

@@ -130,7 +130,8 @@ def scene() -> Iterator[Scene]:
             stack.enter_context(clients(cluster, name, count))
         has_rates = 'count_over_time(mosec_gateway_request_seconds_count{pipeline="translate"}[1m]) > 4'
         cluster.wait_until(lambda: prometheus.query(has_rates), "some scrapes with traffic")
-        before = time.time()
+        # A picture ends at the next full second, which must be before the first fault.
+        before = time.time() - 2
         stack.enter_context(clients(cluster, "ocr", 24, seconds=0.3))
         plant_faults(cluster)
 
@@ -149,7 +150,8 @@ def scene() -> Iterator[Scene]:
 
 
 def test_a_healthy_cluster_shows_no_problem(scene: Scene) -> None:
-    assert scene.healthy["Alerts"].rows == []
+    assert "No alerts" in scene.healthy["Alerts"].text
+    assert scene.healthy["Pipelines"].rows[0][0] == "search", "the busiest pipeline comes first"
     for table in ("Pipelines", "Hosts"):
         assert {row[1] for row in scene.healthy[table].rows} == {"ok"}
 

@@ -6,15 +6,16 @@ The pictures and the compared values are saved in target/dashboards.
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 from boards import load_boards, panels
+from comparison import Comparison
 from kit import Cluster, browser
 from live_cluster import watch
 from pictures import PICTURES, Drawing, build_page, open_drawing
 from prometheus import PrometheusClient
 from promtool import find_program
-from shown import shown_values
 from truth import expected, traffic
 from truth.measures import Period
 
@@ -54,26 +55,13 @@ def drawing() -> Iterator[Drawing]:
 
 @pytest.mark.parametrize("name", BOARDS)
 def test_each_panel_shows_the_truth(run: Run, name: str) -> None:
-    board, records = BOARDS[name], run.period.records
-    truths = expected.BOARDS[name](run.period)
-    unchecked = {panel.partition(": ")[2] for panel in expected.UNCHECKED if panel.startswith(f"{name}: ")}
-    titles = {panel["title"]: panel for panel in panels(board)}
-    assert sorted(titles) == sorted([*truths, *unchecked]), "each panel needs true values, or a reason in UNCHECKED"
-    lines = []
-    for title, values in truths.items():
-        assert values, title
-        shown = shown_values(board, titles[title], run.prometheus, records.start, records.end)
-        for legend, truth in values.items():
-            # Graphs leave out the time series that are zero.
-            value = shown.get(legend, 0 if titles[title]["type"] == "timeseries" else float("nan"))
-            verdict = "ok" if truth.accepts(value) else "WRONG"
-            lines.append(
-                f"{verdict}\t{title}\t{legend}\tshown {value:.5g}\ttrue {truth.value:.5g}\t± {truth.share:.0%}\n"
-            )
-    PICTURES.mkdir(parents=True, exist_ok=True)
-    (PICTURES / f"truth-{name}.txt").write_text("".join(lines))
-    wrong = "".join(line for line in lines if line.startswith("WRONG"))
-    assert not wrong, wrong
+    truths, records = expected.BOARDS[name](run.period), run.period.records
+    elsewhere = {title: file for file, boards in expected.ELSEWHERE.items() for title in boards.get(name, [])}
+    titles = [panel["title"] for panel in panels(BOARDS[name])]
+    assert sorted(titles) == sorted([*truths, *elsewhere]), "each panel needs true values"
+    for title, file in elsewhere.items():
+        assert f'"{title}"' in Path(__file__).with_name(file).read_text()
+    Comparison(run.prometheus, name).check(name, truths, records.start, records.end)
 
 
 @pytest.mark.parametrize("name", BOARDS)

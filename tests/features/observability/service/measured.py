@@ -44,6 +44,18 @@ class Sleep(Recorded):
             return request
 
 
+class Concurrent(Recorded):
+    async def forward(self, request: Request) -> Request:
+        with self.recording(request):
+            await asyncio.sleep(request["seconds"])
+            return request
+
+
+class Broken(Recorded):
+    def forward(self, request: Request) -> Request:
+        raise RuntimeError("this revision fails each request")
+
+
 class Compute(Recorded):
     def forward(self, request: Request) -> Request:
         with self.recording(request):
@@ -72,9 +84,38 @@ class Chat(Recorded):
                 await self.guard(request)
             for _ in range(5):
                 yield {"choices": [{"delta": {"content": "word"}}]}
-                await asyncio.sleep(0.2)
+                await asyncio.sleep(1.2)
             if "stream_options" in request:
                 yield {"choices": [], "usage": {"prompt_tokens": 40, "completion_tokens": 5}}
+
+
+class Held(Recorded):
+    """Announces each batch in the file `began`, and ends it when `may-end` exists. Crashes once if `crash` exists."""
+
+    def forward(self, batch: list[Request]) -> list[int]:
+        with self.log.with_name("began").open("a") as file:
+            file.write(f"{os.getpid()} {len(batch)}\n")
+        if (crash := self.log.with_name("crash")).exists():
+            crash.unlink()
+            os._exit(1)
+        while not self.log.with_name("may-end").exists():
+            time.sleep(0.05)
+        return [request["id"] for request in batch]
+
+
+class SlowStart(Recorded):
+    """Starts when the file `may-start` exists, and responds with the time of a request's start when `may-end` does."""
+
+    def __init__(self, log: str, stage: str) -> None:
+        super().__init__(log, stage)
+        while not self.log.with_name("may-start").exists():
+            time.sleep(0.05)
+
+    async def forward(self, request: Request) -> float:
+        began = time.time()
+        while not self.log.with_name("may-end").exists():
+            await asyncio.sleep(0.05)
+        return began
 
 
 class Fragile(Worker):

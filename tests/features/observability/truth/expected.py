@@ -1,45 +1,33 @@
 """The true values of each panel. Panels with the same title share them if they show the same time series."""
 
 import json
+import math
 from collections.abc import Callable, Mapping, Sequence
 from statistics import fmean
 
-from .measures import QUANTILE_ERROR, Near, Period, Values, cores, each, group, mean_time, quantile, quantiles, share
-from .records import Exchange, Work
-from .traffic import NODES, PIPELINES, ROUTES, STAGES
+from .measures import Near, Period, Values, cores, each, group, mean_time, quantile, quantiles, share
+from .records import Work
+from .traffic import JOB_STORE_MIB, NODES, PIPELINES, ROUTES, STAGES
 
-# The workers of `rare` come and go, so the numbers of all replicas may be higher by one.
-STEADY = {name: stage for name, stage in STAGES.items() if name != "rare/label"}
-REPLICAS = sum(stage.get("replicas", 1) for stage in STEADY.values())
+REPLICAS = sum(stage.get("replicas", 1) for stage in STAGES.values())
 SPEECH, CHAT, CALL = "speech/transcribe", "chat /v1/chat/completions", "chat/model to guard"
 # The stages whose workers run one batch at a time, and are busy enough that a panel can be right to 5 %.
 # The first ones are the only stages of their pipelines.
 ONLY_STAGES = [SPEECH, "render/draw", "captions/caption", "ocr/read"]
 BATCH_STAGES = ["search/embed", *ONLY_STAGES]
 
-# The reason for each panel that has no true values here.
-UNCHECKED = {
-    "overview: Alerts": "test_faults.py checks it",
-    "overview: Firing alerts": "test_faults.py checks it",
-    "overview: Clocks": "test_faults.py checks it",
-    "pipeline: Failing, hung and restarted workers": "test_faults.py checks it",
-    "node: Failing, hung and restarted workers": "test_faults.py checks it",
-    "pipeline: Retries": "no client or worker can tell which process has repeated a request",
-    "pipeline: Needed replicas": "it shows a decision of the leader",
-    "pipeline: Activity": "it shows a decision of the leader",
-    "pipeline: Job store": "only the store knows the size of its rows",
-    "node: Arena in use": "only the agent knows its shared memory",
-    "node: Arena fill": "only the agent knows its shared memory",
-    "node: Stored files": "only the agent knows which of its files it counts",
-    "node: Round trip": "only QUIC knows it",
-    "node: Packet loss": "only QUIC knows it",
-    "node: Sent and received": "only QUIC knows the size of its packets",
-    "control-plane: Latest term": "only Raft knows it",
-    "control-plane: Largest store": "only the store knows which of its files are the log",
-    "control-plane: Store": "only the store knows which of its files are the log",
-    "control-plane: Entries not applied": "only Raft knows it",
-    "control-plane: Entries not replicated": "only Raft knows it",
-    "control-plane: Entries since the snapshot": "only Raft knows it",
+# The panels that need an event which would disturb the steady traffic, by the test that compares them.
+ELSEWHERE = {
+    "test_faults.py": {
+        "overview": ["Alerts", "Firing alerts", "Clocks"],
+        "pipeline": ["Failing, hung and restarted workers"],
+        "node": ["Failing, hung and restarted workers"],
+    },
+    "test_truth_events.py": {
+        "pipeline": ["Retries", "Needed replicas", "Activity", "Wait for a start"],
+        "node": ["Arena in use", "Arena fill", "Model files", "Round trip", "Packet loss", "Sent and received"],
+        "control-plane": ["Entries not replicated", "Entries since the snapshot"],
+    },
 }
 
 
@@ -49,27 +37,17 @@ def has_failed(status: int) -> bool:
 
 def statuses(period: Period) -> dict[str, list[int]]:
     """Returns the final status of each request and job, by pipeline."""
-    found = {name: [exchange.status for exchange in period.of(name)] for name in PIPELINES if name != "backlog"}
-    jobs = {json.loads(it.response)["id"]: it for it in period.records.exchanges if it.client == "captions"}
+    found = {name: [exchange.status for exchange in period.of(name)] for name in PIPELINES}
+    found["backlog"] = [200] * len(period.at("backlog/train"))
+    jobs = period.records.jobs("captions")
     ended = [(period.last_work[jobs[job["id"]].body["id"]].end, job) for _, job in period.records.webhooks]
     return found | {"captions": [200 if job["status"] == "succeeded" else 500 for at, job in ended if period.has(at)]}
 
 
-def latency(period: Period, exchange: Exchange) -> float:
-    """Returns the time to the response, or to the first part of a stream. A start of the pipeline does not count."""
-    start = period.last_work[exchange.body["id"]].start if exchange.client == "rare" else exchange.start
-    return exchange.first_part - start
-
-
 def latencies(period: Period) -> dict[str, list[float]]:
-    successes = [it for it in period.exchanges if it.status == 200]
-    return {
-        name: [latency(period, it) for it in items] for name, items in group(successes, lambda it: it.client).items()
-    }
-
-
-def steady_latencies(period: Period) -> dict[str, list[float]]:
-    return {name: times for name, times in latencies(period).items() if name != "rare"}
+    """Returns the times to the responses, or to the first parts of streams."""
+    successes = group((it for it in period.exchanges if it.status == 200), lambda it: it.client)
+    return {name: [it.first_part - it.start for it in items] for name, items in successes.items()}
 
 
 def waits(period: Period, client: str) -> list[tuple[float, float]]:
@@ -93,12 +71,12 @@ def stage_names(period: Period, by_node: bool) -> Callable[[Work], str]:
 def utilization(period: Period, by_node: bool) -> Values:
     def busy(work: list[Work]) -> Near:
         slots = len({it.pid for it in work}) * STAGES[work[0].stage].get("max_concurrency", 1)
-        inside = period.level(((it.start, it.end) for it in work), slots).value
+        inside = period.level(((it.start, it.end) for it in work), slots)
         if work[0].stage in BATCH_STAGES:
-            return Near(inside)
-        # A stream keeps its slot for longer than its worker runs, and for less time than its client waits.
+            return inside
+        # The slot of a stream is at the agent, which is halfway between its client and its worker.
         requests = [period.request[it.ids[0]] for it in work]
-        return Near(inside, bounds=(inside, period.level(((it.start, it.end) for it in requests), slots).value))
+        return Near(fmean([inside.value, period.level(((it.start, it.end) for it in requests), slots).value]))
 
     work = [it for it in period.records.work if it.stage in [*BATCH_STAGES, "chat/model"]]
     return each(group(work, stage_names(period, by_node)), busy)
@@ -133,11 +111,11 @@ def disk(period: Period) -> Near:
 
 def lifetime(period: Period, *hosts: str) -> Near:
     """Returns the days until the first certificate of these hosts expires."""
-    return Near((min(period.records.expiries[host] for host in hosts) - period.middle) / 86400, 0, slack=0.001)
+    return Near((min(period.records.expiries[host] for host in hosts) - period.middle) / 86400, 1e-4)
 
 
-def figure(value: float, slack: float = 0) -> Values:
-    return {"": Near(value, 0, slack)}
+def figure(value: float) -> Values:
+    return {"": Near(value, 0)}
 
 
 def traffic_values(period: Period) -> dict[str, Values]:
@@ -158,7 +136,7 @@ def traffic_values(period: Period) -> dict[str, Values]:
 def overview(period: Period) -> dict[str, Values]:
     requests = each(statuses(period), period.rate)
     failed = each(statuses(period), lambda found: share([has_failed(status) for status in found]))
-    p99 = each(steady_latencies(period), lambda times: quantile(times, 0.99))
+    p99 = each(latencies(period), lambda times: quantile(times, 0.99))
     workers, traffic = worker_values(period, by_node=False), traffic_values(period)
     with_usage = [it for it in period.of("chat") if b"usage" in it.response]
     tokens = {"input": period.rate(with_usage, 40), "output": period.rate(with_usage, 5)}
@@ -171,7 +149,7 @@ def overview(period: Period) -> dict[str, Values]:
     }
     hosts = {
         "Fullest disk": {host: disk(period) for host in period.daemons},
-        "Clock": {host: Near(0, slack=1) for host in period.daemons},
+        "Clock": {host: Near(0) for host in period.daemons},
         "Expires in": {host: lifetime(period, host) for host in period.daemons},
     }
     builds = {"agent": 2, "gateway": 2, "control-plane": 1}
@@ -182,8 +160,8 @@ def overview(period: Period) -> dict[str, Values]:
             "Leader": figure(1),
             "Processes down": figure(0),
             "Nodes up": figure(len(NODES)),
-            "Replicas ready": figure(REPLICAS + 0.5, 0.5),
-            "Not ready": figure(0.5, 0.5),
+            "Replicas ready": figure(REPLICAS),
+            "Not ready": figure(0),
             "Pipelines": cells(columns),
             "Hosts": cells(hosts),
             "Requests by pipeline": requests,
@@ -207,7 +185,7 @@ def overview(period: Period) -> dict[str, Values]:
             "Tokens by key": {f"shop {kind}": value for kind, value in tokens.items()},
             "Responses without usage": {"chat": period.rate([it for it in period.of("chat") if it not in with_usage])},
             # Prometheus has one connection to the first gateway.
-            "Connections": {"gateway-1": Near(period.records.connections + 1), "gateway-2": Near(2, slack=0.5)},
+            "Connections": {"gateway-1": Near(period.records.connections + 1), "gateway-2": Near(2)},
             "Builds": {f"{name} {period.records.version}: Processes": Near(count) for name, count in builds.items()},
         }
     )
@@ -224,7 +202,7 @@ def pipeline(period: Period) -> dict[str, Values]:
     }
     all_latencies = [time for times in latencies(period).values() for time in times]
     revision = {name: f"{name} {number}" for name, number in period.records.revisions.items()}
-    all_ocr = [has_failed(it.status) for it in period.records.exchanges if it.client == "ocr"]
+    ocr = [it for it in period.records.exchanges if it.client == "ocr"]
     by_node = group(period.at(*BATCH_STAGES), stage_names(period, by_node=True))
     waiting = period.level(waits(period, "speech") + waits(period, "ocr"))
     return (
@@ -236,17 +214,19 @@ def pipeline(period: Period) -> dict[str, Values]:
         | {
             "p50": {"": quantile(all_latencies, 0.5)},
             "p99": {"": quantile(all_latencies, 0.99)},
-            "Waiting": {"": Near(waiting.value, 0.1)},
+            "Waiting": {"": waiting},
             "Workers failing": figure(0),
-            "Not ready": figure(0.5, 0.5),
-            # The window of an hour includes the start, and Prometheus misses the requests before its first scrape.
-            "Budget burn": {"": Near(fmean(all_ocr) / 0.001, 0.25)},
+            "Not ready": figure(0),
+            # The window of an hour includes all earlier requests. The budget is 0.1 % of them.
+            "Budget burn": {
+                "": period.mean(lambda at: fmean(has_failed(it.status) for it in ocr if it.end <= at) / 0.001)
+            },
             "Requests by code": each(codes, period.rate),
             "Errors by code": each({name: found for name, found in codes.items() if found[0] >= 400}, period.rate),
             "Requests by route": {
                 f"{name} {ROUTES[name][0]['path']}": period.rate(it) for name, it in by_pipeline.items()
             },
-            "Latency": quantiles(steady_latencies(period)),
+            "Latency": quantiles(latencies(period)),
             "Latency by stage and component": {
                 f"{SPEECH} queue": mean_time(ended_waits(period, "speech")),
                 **{f"{stage} worker": mean_time(durations(period.at(stage))) for stage in (SPEECH, "render/draw")},
@@ -256,10 +236,7 @@ def pipeline(period: Period) -> dict[str, Values]:
             "Failed requests by revision": {
                 revision[name]: share([*map(has_failed, it)]) for name, it in by_pipeline.items()
             },
-            "Latency by revision": quantiles(
-                {revision[name]: times for name, times in steady_latencies(period).items()}
-            ),
-            "Wait for a start": quantiles({"rare": ended_waits(period, "rare")}, [0.5]),
+            "Latency by revision": quantiles({revision[name]: times for name, times in latencies(period).items()}),
         }
     )
 
@@ -273,8 +250,7 @@ def queues(period: Period) -> dict[str, Values]:
         "Expired in queues": {
             "ocr/read": period.rate([it for it in timeouts if it.body["id"] not in period.last_work])
         },
-        # A result that is just in time at its node may be too late for the client.
-        "Late work": {"ocr/read": Near(fmean(is_late), 0.15)},
+        "Late work": {"ocr/read": share(is_late)},
         "Batch fill": {SPEECH: Near(size / STAGES[SPEECH]["max_batch_size"])},
         "Batch size": {SPEECH: Near(size)},
     }
@@ -286,8 +262,7 @@ def streams(period: Period) -> dict[str, Values]:
     parts = [line for it in chats for line in it.response.splitlines() if line.startswith(b"data: {")]
     open_streams = period.level((it.first_part, it.end) for it in period.records.exchanges if it.client == "chat")
     return {
-        # A scrape sees only an instant, so the mean of a few streams is less exact than a rate.
-        "Open streams": {CHAT: Near(open_streams.value, 0.15)},
+        "Open streams": {CHAT: open_streams},
         "Time to first part": quantiles({CHAT: [it.first_part - it.start for it in chats]}),
         "Parts": {CHAT: period.rate(parts)},
         "Stream duration": quantiles({CHAT: [it.end - it.start for it in chats]}),
@@ -304,27 +279,37 @@ def jobs(period: Period) -> dict[str, Values]:
         return "captions failed" if period.request[work.ids[0]].body["status"] == 500 else "captions succeeded"
 
     attempts = group(period.at("captions/caption"), result)
-    last = attempts["captions failed"] + attempts["captions succeeded"]
-    # An attempt also waits for its replica, but it cannot begin before the job is submitted.
-    runs = (
-        fmean(durations(last)),
-        fmean(it.end - period.request[it.ids[0]].start for it in attempts["captions succeeded"]),
-    )
     return {
-        "Job attempts": each(attempts, period.rate),
-        "Job time": {"captions runs": Near(runs[0], QUANTILE_ERROR, bounds=runs)},
+        "Job attempts": each(attempts, period.rate) | {"backlog succeeded": period.rate(period.at("backlog/train"))},
         "Webhooks": {"delivered": period.rate([at for at, _ in period.records.webhooks if period.has(at)])},
-        **waiting_jobs(period),
+        **backlog(period),
     }
 
 
-def waiting_jobs(period: Period) -> dict[str, Values]:
-    """Returns the panels about the jobs of `backlog`, which do not end within the test."""
-    submitted = [it.start for it in period.records.exchanges if it.client == "backlog"]
-    route = "backlog /backlog"
+def backlog(period: Period) -> dict[str, Values]:
+    """Returns the panels about the jobs of `backlog`, which wait in the store and never for their replica."""
+    submitted = period.records.jobs("backlog").values()
+    ends = {work.ids[0]: work.end for work in period.records.work if work.stage == "backlog/train"}
+    runs, route = period.at("backlog/train"), "backlog /backlog"
+
+    def unfinished(at: float) -> list[float]:
+        return [it.start for it in submitted if ends.get(it.body["id"], math.inf) > at]
+
+    # A job counts as running on its way to the worker, so the gaps between two jobs at the worker do not count.
+    running = Near(max(sum(other.start <= it.start < other.end for other in runs) for it in runs))
+    # All other jobs and their results are tiny beside the requests that wait here.
+    stored = sum(len(json.dumps(it.body)) for it in submitted)
     return {
-        "Unfinished jobs": {f"{route} running": Near(1), f"{route} queued": Near(len(submitted) - 1)},
-        "Oldest job": {route: Near(period.middle - min(submitted))},
+        "Unfinished jobs": {
+            f"{route} running": running,
+            f"{route} queued": period.mean(lambda at: len(unfinished(at)) - running.value),
+        },
+        "Oldest job": {route: period.mean(lambda at: at - min(unfinished(at)))},
+        "Job time": {
+            "backlog waits": mean_time(it.start - period.request[it.ids[0]].start for it in runs),
+            "backlog runs": mean_time(durations(runs)),
+        },
+        "Job store": {"used": Near(stored / (JOB_STORE_MIB << 20))},
     }
 
 
@@ -336,14 +321,14 @@ def node(period: Period) -> dict[str, Values]:
         | process_values(period, NODES)
         | {
             "Lease": figure(1),
-            "Workers ready": figure(REPLICAS + 0.5, 0.5),
-            "Not ready": figure(0.5, 0.5),
+            "Workers ready": figure(REPLICAS),
+            "Not ready": figure(0),
             "Fullest disk": {"": disk(period)},
-            "Clock": figure(0, 1),
-            "Uptime": figure(period.middle - max(period.daemons[name][0].started for name in NODES), 3),
+            "Clock": figure(0),
+            "Uptime": {"": Near(period.middle - max(period.daemons[name][0].started for name in NODES))},
             "Certificate": {"": lifetime(period, *NODES)},
             "Worker CPU": {f"{rank[0].host} search/rank": cores(rank)},
-            "Open files": {name: Near(fmean(it.open_files for it in period.daemons[name]), slack=4) for name in NODES},
+            "Open files": {name: Near(fmean(it.open_files for it in period.daemons[name])) for name in NODES},
             "Unreachable nodes": {name: Near(0) for name in (*NODES, "gateway-1", "gateway-2")},
             # The values of nvml_stand_in.c.
             "GPU utilization": {gpu: Near(0.75)},
@@ -367,8 +352,9 @@ def control_plane(period: Period) -> dict[str, Values]:
         "Members without a leader": {"control-1": Near(0)},
         "Identities": {f"{host} {role}: Expires in": lifetime(period, host) for host, role in roles.items()},
         "Nodes": {"up": Near(len(NODES)), "down": Near(0)},
-        "Replicas": {"ready": Near(REPLICAS + 0.5, 0, 0.5)},
-        "Rollouts finished": {"promoted": Near(len(PIPELINES), slack=1)},
+        "Replicas": {"ready": Near(REPLICAS, 0)},
+        "Rollouts finished": {"promoted": Near(len(PIPELINES), 0)},
+        "Store": {"control-1": Near(fmean(period.records.store_bytes))},
     }
 
 

@@ -10,24 +10,19 @@ from typing import TypeVar
 from .records import Exchange, Records, Usage, Work
 
 T = TypeVar("T")
+# Prometheus estimates a quantile within its bucket. All other values have the error of rates.
 RATE_ERROR, QUANTILE_ERROR = 0.05, 0.25
-# Prometheus sees the period only from its first to its last scrape, so it may miss or add events at the edges.
-EDGE_EVENTS = 2
 
 
 @dataclass(frozen=True)
 class Near:
-    """A true value. A panel may differ from it by a share of it, or by `slack` if that is more."""
+    """A true value, and the share of it by which a panel may differ. A true zero must be shown exactly."""
 
     value: float
     share: float = RATE_ERROR
-    slack: float = 0
-    # The lowest and highest value that agree with the records, if they leave a choice.
-    bounds: tuple[float, float] | None = None
 
     def accepts(self, shown: float) -> bool:
-        low, high = self.bounds or (self.value, self.value)
-        return low - max(self.share * low, self.slack) <= shown <= high + max(self.share * high, self.slack)
+        return abs(shown - self.value) <= self.share * self.value
 
 
 # The values of a panel, by their legend. A figure has an empty legend, and the cell of a table has `ROW: COLUMN`.
@@ -41,19 +36,17 @@ def group(items: Iterable[T], name: Callable[[T], str]) -> dict[str, list[T]]:
     return dict(groups)
 
 
-def each(groups: Mapping[str, T], measure: Callable[[T], Near]) -> Values:
+def each(groups: Mapping[str, T], measure: Callable[[T], Near]) -> dict[str, Near]:
     return {name: measure(items) for name, items in groups.items()}
 
 
 def share(flags: Sequence[bool]) -> Near:
-    return Near(fmean(flags), slack=EDGE_EVENTS / len(flags) * any(flags))
+    return Near(fmean(flags))
 
 
 def quantile(times: Iterable[float], q: float) -> Near:
-    """Returns a quantile. An event at an edge of the period may make one of its neighbors the quantile."""
     ordered = sorted(times)
-    at = math.ceil(q * len(ordered)) - 1
-    return Near(ordered[at], QUANTILE_ERROR, bounds=(ordered[max(at - 1, 0)], ordered[min(at + 1, len(ordered) - 1)]))
+    return Near(ordered[math.ceil(q * len(ordered)) - 1], QUANTILE_ERROR)
 
 
 def quantiles(times: Mapping[str, Sequence[float]], qs: Sequence[float] = (0.5, 0.99)) -> Values:
@@ -61,7 +54,7 @@ def quantiles(times: Mapping[str, Sequence[float]], qs: Sequence[float] = (0.5, 
 
 
 def mean_time(times: Iterable[float]) -> Near:
-    return Near(fmean(times), QUANTILE_ERROR)
+    return Near(fmean(times))
 
 
 class Period:
@@ -90,12 +83,16 @@ class Period:
     def rate(self, events: Sequence[object], size: float = 1) -> Near:
         """Returns the rate of events that each count `size` times."""
         assert events, "the traffic has no such event"
-        return Near(size * len(events) / self.seconds, slack=size * EDGE_EVENTS / self.seconds)
+        return Near(size * len(events) / self.seconds)
 
     def level(self, spans: Iterable[tuple[float, float]], capacity: float = 1) -> Near:
         """Returns the mean number of spans that are open, as a share of `capacity`."""
         overlaps = (min(end, self.records.end) - max(start, self.records.start) for start, end in spans)
         return Near(sum(max(overlap, 0) for overlap in overlaps) / self.seconds / capacity)
+
+    def mean(self, value_at: Callable[[float], float]) -> Near:
+        """Returns the mean of a value that changes slowly."""
+        return Near(fmean(value_at(self.records.start + second) for second in range(round(self.seconds) + 1)))
 
     def workers(self) -> list[tuple[str, list[Usage]]]:
         """Returns the stage and the samples of each worker that has lived through the period."""
@@ -109,7 +106,5 @@ class Period:
         return self.records.usage[work.pid][0].host
 
 
-def cores(*processes: list[Usage]) -> Near:
-    """Returns the CPU use of processes. It has steps of 10 ms, and agents read it only every few seconds."""
-    used = sum((usage[-1].cpu_seconds - usage[0].cpu_seconds) / (usage[-1].at - usage[0].at) for usage in processes)
-    return Near(used, 0.15, slack=0.002)
+def cores(usage: list[Usage]) -> Near:
+    return Near((usage[-1].cpu_seconds - usage[0].cpu_seconds) / (usage[-1].at - usage[0].at))

@@ -1,5 +1,6 @@
 """The measurements of clients, workers and the operating system. Times are seconds since 1970."""
 
+import json
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -61,6 +62,12 @@ class Records:
     expiries: dict[str, float] = field(default_factory=dict)
     revisions: dict[str, int] = field(default_factory=dict)
     disk_used: float = 0
+    # Samples of the size of the files with the member's log.
+    store_bytes: list[int] = field(default_factory=list)
     # The number of clients of the first gateway, each of which keeps one connection.
     connections: int = 0
     version: str = ""
+
+    def jobs(self, client: str) -> dict[str, Exchange]:
+        """Returns the submissions that were accepted, by the ID of their job. A stalled store refuses some."""
+        return {json.loads(it.response)["id"]: it for it in self.exchanges if (it.client, it.status) == (client, 202)}

@@ -19,20 +19,23 @@ from live_cluster import SERVICE
 
 from .records import Exchange, Records, Usage, Work
 
-# Seconds of traffic before the period of the checks, and of this period.
-WARM_UP, PERIOD = 35, 60
+# Prometheus misses the events before its first scrape in the period, and after its last one. These are less than 2 %,
+# because each kind of event is frequent. The exception is `render`, with four responses in the period. The period
+# therefore begins and ends a few seconds after one of them.
+PERIOD, AFTER_RENDER = 116, 5
+JOB_STORE_MIB = 100
+PARALLEL_JOBS, JOB_SECONDS = 8, 16
 NODES = ("agent-1", "agent-2")
 STAGES: dict[str, dict[str, Any]] = {
     "search/embed": {"worker": "Sleep", "replicas": 2, "spread": {"by": "node"}, "args": {"mebibytes": 200}},
     "search/rank": {"worker": "Compute"},
     "speech/transcribe": {"worker": "Batches", "max_batch_size": 4, "max_wait": "300ms"},
     "render/draw": {"worker": "Sleep", "timeout": "60s"},
-    "chat/model": {"worker": "Chat", "calls": {"guard": "guard"}, "max_concurrency": 8},
+    "chat/model": {"worker": "Chat", "calls": {"guard": "guard"}, "max_concurrency": 20, "timeout": "30s"},
     "chat/guard": {"worker": "Sleep", "replicas": 2, "node_selector": {"node": "agent-2"}},
     "captions/caption": {"worker": "Sleep", "replicas": 3},
-    "backlog/train": {"worker": "Sleep"},
-    "ocr/read": {"worker": "Sleep"},
-    "rare/label": {"worker": "Sleep", "max_replicas": 2},
+    "backlog/train": {"worker": "Concurrent", "max_concurrency": PARALLEL_JOBS, "timeout": "60s"},
+    "ocr/read": {"worker": "Sleep", "replicas": 3, "timeout": "30s", "node_selector": {"node": "agent-1"}},
 }
 PIPELINES: dict[str, dict[str, Any]] = {
     "search": {"timeout": "30s"},
@@ -40,9 +43,8 @@ PIPELINES: dict[str, dict[str, Any]] = {
     "render": {"timeout": "90s"},
     "chat": {"timeout": "30s", "keys": "required", "routes": [{"path": "/v1/chat/completions", "models": ["chat"]}]},
     "captions": {"routes": [{"path": "/captions", "jobs": True}]},
-    "backlog": {"routes": [{"path": "/backlog", "jobs": {"parallel": 1}}], "drain_timeout": "1s"},
-    "ocr": {"timeout": "1s", "capacity": 4},
-    "rare": {"timeout": "30s", "idle_timeout": "1s"},
+    "backlog": {"routes": [{"path": "/backlog", "jobs": {"parallel": PARALLEL_JOBS}}], "drain_timeout": "1s"},
+    "ocr": {"timeout": "3s", "capacity": 12},
 }
 ROUTES = {name: pipeline.get("routes", [{"path": f"/{name}"}]) for name, pipeline in PIPELINES.items()}
 # Each client of a kind sends these bodies in turn.
@@ -55,9 +57,15 @@ BODIES: dict[str, list[dict[str, Any]]] = {
         *[{"model": "chat", "stream": True, "seconds": 0.2, "stream_options": {"include_usage": True}}] * 2,
     ],
     "captions": [{"seconds": 0.4, "status": status} for status in (200, 200, 200, 500)],
-    "ocr": [{"seconds": seconds} for seconds in (0.2, 0.2, 0.2, 0.2, 1.1)],
-    "rare": [{"seconds": 0.1}],
+    "ocr": [{"seconds": seconds} for seconds in (0.6, 0.6, 0.6, 3.3)],
 }
+# These jobs are submitted at the start. They are long beside the time that passes between two of them. The first ones
+# make the others end at different times, and the last ones only fill the store.
+BACKLOG: list[dict[str, Any]] = [
+    *({"seconds": JOB_SECONDS * number / PARALLEL_JOBS} for number in range(PARALLEL_JOBS)),
+    *[{"seconds": JOB_SECONDS}] * 130,
+    *[{"seconds": JOB_SECONDS, "data": "x" * 450_000}] * 60,
+]
 
 
 def run(cluster: Cluster) -> Records:
@@ -67,14 +75,15 @@ def run(cluster: Cluster) -> Records:
         for name in PIPELINES:
             cluster.deploy(_manifest(cluster, name))
         with _clients(cluster, records):
-            time.sleep(WARM_UP)
+            cluster.wait_until(lambda: sum(it.client == "render" for it in records.exchanges) == 2, "a long response")
+            time.sleep(AFTER_RENDER)
             records.start = time.time()
             while time.time() < records.start + PERIOD:
                 _sample(cluster, records)
                 time.sleep(1)
             records.end = records.start + PERIOD
             # Jobs are known only by their webhooks, which need further successes to blame a job.
-            submitted = {json.loads(it.response)["id"] for it in records.exchanges if it.client == "captions"}
+            submitted = set(records.jobs("captions"))
             cluster.wait_until(lambda: submitted <= {job["id"] for _, job in records.webhooks}, "the end of the jobs")
     records.work = [Work(**json.loads(line)) for line in (cluster.directory / "work").read_text().splitlines()]
     _read_facts(cluster, records)
@@ -86,7 +95,7 @@ def start(cluster: Cluster) -> None:
     driver = gpu_stand_in.install(cluster.directory, "ok")
     for number in (1, 2):
         cluster.start_agent(number, f"--data-dir=agent-{number}", env=driver if number == 1 else {})
-    jobs = ["--job-store=jobs.db", f"--webhooks={_webhook(cluster)}"]
+    jobs = ["--job-store=jobs.db", f"--job-store-mib={JOB_STORE_MIB}", f"--webhooks={_webhook(cluster)}"]
     cluster.start_gateway(1, "--data-dir=gateway-1", *jobs)
     admin = f"--admin={cluster.admin_addresses['gateway-2']}"
     cluster.start_gateway(2, "--data-dir=gateway-2", "--max-client-connections=2", admin, *jobs)
@@ -139,19 +148,18 @@ def _clients(cluster: Cluster, records: Records) -> Iterator[None]:
         load("search", 2, 0.15),
         load("speech", 30, 0),
         load("render", 1, 1),
-        load("chat", 3, 0.1, authorization=key("shop")),
-        load("captions", 1, 0.5, prefer="respond-async", **{"mosec-webhook": _webhook(cluster)}),
-        load("ocr", 10, 0.5),
-        load("rare", 1, 6, connection="close"),
+        load("chat", 16, 0.1, authorization=key("shop")),
+        load("captions", 1, 0.35, prefer="respond-async", **{"mosec-webhook": _webhook(cluster)}),
+        load("ocr", 21, 0.5),
         load("wrong key", 1, 0.5, like="chat", authorization="Bearer wrong"),
         load("other scope", 1, 0.3, like="chat", authorization=key("intern", "--pipelines=ocr")),
         # These two keep all connections that the second gateway gives this host.
         Load(lost("unknown path", second()), lost("unknown path", second()), pause=0.7),
     ]
     records.connections = sum(len(each.counts) for each in loads[:-1])
-    for _ in range(20):
+    for body in BACKLOG:
         with contextlib.closing(first()) as connection:
-            send("backlog", connection, "/backlog", iter([{"seconds": 600}]), {"prefer": "respond-async"})
+            send("backlog", connection, "/backlog", iter([body]), {"prefer": "respond-async"})
     with contextlib.ExitStack() as stack:
         for each in loads:
             stack.enter_context(each)
@@ -183,6 +191,8 @@ def _daemons(cluster: Cluster) -> dict[str, str]:
 
 
 def _sample(cluster: Cluster, records: Records) -> None:
+    log = (cluster.directory / "member-1/log").rglob("*")
+    records.store_bytes.append(sum(file.stat().st_size for file in log if file.is_file()))
     for name, host in _daemons(cluster).items():
         daemon = psutil.Process(cluster.daemons[name].process.pid)
         for process in [daemon, *daemon.children()]:
