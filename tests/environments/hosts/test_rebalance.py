@@ -1,12 +1,14 @@
 """`mosectl node rebalance` spreads the replicas over a node that has joined or returned, under load."""
 
+import signal
 from collections import Counter
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
-from kit import ROOT, Cluster, Load, call
+from kit import ROOT, Cluster, Load, call, free_address
 
 ADVICE = "spread them with `mosectl node rebalance`"
 GPU = "--gpu=test:1GiB"
@@ -101,6 +103,89 @@ def test_a_replica_that_cannot_start_on_the_new_node_stays(cluster: Cluster, tmp
         error = cluster.run_mosectl("node", "rebalance", status=1).stderr
     assert "stay on the old one: b stage s0 replica 1 from agent-1 to agent-2" in " ".join(error.split())
     assert replicas_by_node(cluster) == {"agent-1": {"a": 1, "b": 1}}
+
+
+@pytest.mark.long
+def test_replicas_stay_if_requests_cannot_reach_the_new_node(cluster: Cluster) -> None:
+    cluster.start(agents=1)
+    clients = [deploy(cluster, name, {}, {}) for name in "ab"]
+    add_agent(cluster, f"--advertise={free_address()}")
+    with Load(*clients) as load:
+        assert len(cluster.json("node", "rebalance", status=1)["failed"]) == 2
+        load.wait_for_responses(10)
+    assert replicas_by_node(cluster) == {"agent-1": {"a": 2, "b": 2}}
+
+
+HOLDING_WORKER = """
+import os, pathlib, time, mosec
+
+def wait_while(path):
+    while os.path.exists(path):
+        time.sleep(0.02)
+
+class Holding(mosec.Worker):
+    def __init__(self):
+        wait_while(os.environ["GATE"])
+
+    def forward(self, path):
+        if path:
+            pathlib.Path(path).touch()
+            wait_while(path)
+        return path
+"""
+
+
+def deploy_holding(cluster: Cluster, name: str, **stage: Any) -> Callable[[], bool]:
+    """Deploys a worker that waits for the removal of the file `gate` at its start, and of the one in a request."""
+    (source := cluster.directory / "holding").mkdir(exist_ok=True)
+    (source / "holding.py").write_text(HOLDING_WORKER)
+    stage |= {"name": "s", "worker": "holding:Holding", "timeout": "2m", "env": {"GATE": cluster.directory / "gate"}}
+    routes = [{"path": f"/{name}"}]
+    limits = {"timeout": "2m", "drain_timeout": "2m"}
+    cluster.deploy({"pipeline": name, "source": source, "stages": [stage], "routes": routes} | limits)
+    return lambda: call(f"{cluster.url}/{name}", "") == ""
+
+
+@pytest.mark.long
+def test_moves_survive_an_interruption_and_only_finished_ones_are_reported(cluster: Cluster) -> None:
+    cluster.start(agents=1)
+    clients = [deploy_holding(cluster, name) for name in "abcd"]
+    add_agent(cluster)
+    (gate := cluster.directory / "gate").touch()
+    with Load(*clients[:3]) as load:
+        first = cluster.start_mosectl("node", "rebalance")
+        load.wait_until(lambda: "replicas that move: 2" in first.output, "the moves have begun")
+        first.stop(signal.SIGINT)
+        second = cluster.start_mosectl("node", "rebalance")
+        load.wait_until(lambda: "replicas that move: 2" in second.output, "the same moves")
+        cluster.mosectl("delete", "d")
+        gate.unlink()
+        moved = [line for line in second.result().splitlines() if line.startswith("moved")]
+        assert moved == ["moved c stage s replica 1 from agent-1 to agent-2"]
+        load.wait_for_responses(10)
+    assert cluster.mosectl("node", "rebalance") == "no replica can move to a better node"
+
+
+@pytest.mark.long
+def test_a_move_waits_for_a_gpu_on_which_a_request_finishes(cluster: Cluster) -> None:
+    cluster.start(agents=0)
+    cluster.start_agent(1, GPU, GPU)
+    cluster.wait_until_ready()
+    client = deploy_holding(cluster, "a", replicas=2, gpus=1)
+    add_agent(cluster, GPU)
+    deploy_holding(cluster, "b", gpus=1)
+    with ThreadPoolExecutor() as threads, Load(client) as load:
+        held = cluster.directory / "held"
+        request = threads.submit(call, f"{cluster.url}/b", str(held))
+        load.wait_until(held.exists, "the long request")
+        cluster.start_mosectl("delete", "b")
+        # The leader takes notice of a replica that has been stopping for five seconds.
+        load.wait_for_responses(160)
+        command = cluster.start_mosectl("node", "rebalance")
+        load.wait_until(lambda: command.output, "a plan")
+        held.unlink()
+        assert "moved a stage s replica 2 from agent-1 to agent-2" in command.result()
+        assert request.result() == str(held)
 
 
 @pytest.mark.long

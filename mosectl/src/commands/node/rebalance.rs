@@ -78,11 +78,18 @@ impl fmt::Display for Move {
 }
 
 impl Move {
-    /// Returns whether the replica is still on its old node after the move.
-    fn has_failed(&self, report: &Report) -> bool {
+    /// Returns whether the replica is on a node.
+    fn is_on(&self, node: &String, report: &Report) -> bool {
         let revision = report.pipelines.iter().filter(|it| it.revision == self.revision);
         let mut replicas = revision.flat_map(|it| &it.replicas);
-        replicas.any(|it| (&it.stage, it.replica, &it.node) == (&self.stage, self.replica, &self.from))
+        replicas.any(|it| (&it.stage, it.replica, &it.node) == (&self.stage, self.replica, node))
+    }
+
+    /// Returns whether the replica has reached its new node. An update or a stop may have ended it before.
+    fn has_arrived(&self, all: &BTreeSet<Self>, report: &Report) -> bool {
+        let replica = (self.revision, &self.stage, self.replica);
+        let moves_on = |it: &Self| (it.revision, &it.stage, it.replica) == replica && it.from == self.to;
+        self.is_on(&self.to, report) || all.iter().any(moves_on)
     }
 }
 
@@ -92,7 +99,7 @@ pub(super) async fn run(args: Args) -> Result {
     } else {
         connect_for_write(&args.connection)?
     };
-    let moves = follow(&cluster, &args).await?;
+    let all = follow(&cluster, &args).await?;
     let report = fetch_report(&cluster).await?;
     for revision in report.pipelines.iter().filter(|it| is_update(it.phase)) {
         let name = &revision.name;
@@ -100,9 +107,10 @@ pub(super) async fn run(args: Args) -> Result {
             "note: pipeline {name} is left out until its rollout has ended\n"
         ));
     }
-    let (failed, moves): (Vec<_>, Vec<_>) = moves
+    let (moves, mut failed): (Vec<_>, Vec<_>) = all
         .iter()
-        .partition(|it| !args.dry_run && it.has_failed(&report));
+        .partition(|it| args.dry_run || it.has_arrived(&all, &report));
+    failed.retain(|it| it.is_on(&it.from, &report));
     let verb = if args.dry_run { "would move" } else { "moved" };
     let mut text = String::from_iter(moves.iter().map(|it| format!("{verb} {it}\n")));
     if moves.is_empty() && failed.is_empty() {
@@ -165,7 +173,7 @@ async fn follow(cluster: &Cluster, args: &Args) -> Result<BTreeSet<Move>> {
                 list(&running)
             );
             return Err(Failure::from(error)
-                .hint("moves that have begun continue; run the command again to wait for them"));
+                .hint("moves that have begun continue; run the command again to wait for them, or drain a node to cancel the moves to it"));
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -17,6 +17,7 @@ use mosec_types::{NodeId, PipelineSpec, Revision, StageIndex, StageSpec};
 use self::stopped::StoppedPipelines;
 use super::failures::StartFailures;
 use super::layout::Layout;
+use super::occupied::Occupied;
 use super::{Avoid, Usage, neighbors, node_obstacle};
 
 /// A plan ends after this many moves and the rest of a group, so that it fits into one log entry.
@@ -43,6 +44,16 @@ pub struct Input<'a> {
 
 /// Returns moves that make the cluster more even. Further ones may be possible when these have freed their resources.
 pub fn plan(input: Input<'_>) -> Vec<Move> {
+    let moves = plan_around(input, &input.failures.occupied);
+    if moves.is_empty() && !input.failures.occupied.is_empty() {
+        // An earlier move may still finish its requests there. The new replica waits for that, while the old one serves.
+        return plan_around(input, &BTreeMap::new());
+    }
+    moves
+}
+
+/// Returns moves that need none of the `occupied` GPUs.
+fn plan_around(input: Input<'_>, occupied: &BTreeMap<NodeId, Occupied>) -> Vec<Move> {
     let updated = input.deployments.iter().filter(|it| it.phase.is_rollout());
     let updated = BTreeSet::from_iter(updated.map(|it| &it.spec.name));
     let serving = input
@@ -56,6 +67,9 @@ pub fn plan(input: Input<'_>) -> Vec<Move> {
             .filter_map(|(deployment, counts)| Movable::new(input, deployment, counts)),
     );
     let mut balancer = Balancer::new(input);
+    for (node, occupied) in occupied {
+        balancer.usage.add_gpu_shares(node, &occupied.shares);
+    }
     for revision in &mut revisions {
         balancer.spread_stages(revision);
     }
@@ -184,9 +198,6 @@ impl<'a> Balancer<'a> {
                     *totals.entry(&at.node).or_default() += 1;
                 }
             }
-        }
-        for (node, occupied) in &input.failures.occupied {
-            usage.add_gpu_shares(node, &occupied.shares);
         }
         Self {
             nodes: input.nodes,

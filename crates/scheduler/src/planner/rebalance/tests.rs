@@ -157,6 +157,19 @@ fn replicas_move_only_to_free_gpus_and_to_nodes_with_their_labels() {
 }
 
 #[test]
+fn the_gpu_of_a_replica_that_still_stops_is_the_last_choice() {
+    for (other_gpus, expected) in [(1, "c"), (0, "b")] {
+        let list = [("a", 2), ("b", 1), ("c", other_gpus)].map(|(name, gpus)| node_with_gpus(name, gpus));
+        let mut cluster = Cluster::new(list).with(1, &[gpu_stage("s", 2)], "a");
+        let (shares, started) = ([(0, 100)].into(), BTreeSet::new());
+        let occupied = Occupied { shares, started };
+        cluster.failures.occupied.insert(node_id("b"), occupied);
+        let targets = Vec::from_iter(cluster.plan().into_iter().map(|it| it.to.node));
+        assert_eq!(targets, [node_id(expected)]);
+    }
+}
+
+#[test]
 fn a_group_that_does_not_fit_leaves_the_room_to_another() {
     let cluster = Cluster::new([node_with_gpus("a", 8), node_with_gpus("b", 1)]);
     let pair = [gpu_stage("s", 1), gpu_stage("t", 1)];
