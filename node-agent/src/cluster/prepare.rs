@@ -89,7 +89,7 @@ async fn prepare(
         return Ok((code, None));
     };
     let access = Access::of(&spec.name, stage, ReplicaId(1), &secrets);
-    let (download, progress) = models.prepare(&spec.name, key.revision, stage, access);
+    let (download, progress) = models.prepare(&spec.name, key.revision, stage, access, false);
     preparations
         .downloads
         .send_modify(|downloads| drop(downloads.insert(key, progress)));

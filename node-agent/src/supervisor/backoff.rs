@@ -5,7 +5,7 @@ use std::time::Duration;
 /// A worker that was ready for this time resets the number of failures.
 const MIN_STABLE_TIME: Duration = Duration::from_secs(1);
 /// Pause after the second consecutive failure. Doubles with each further one.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
+pub(super) const FIRST_PAUSE: Duration = Duration::from_millis(100);
 /// Pause after the fourth consecutive failure, from which on requests do not wait for the next start. With the default
 /// `attempts`, one request causes at most three.
 const CRASH_LOOP_PAUSE: Duration = FIRST_PAUSE.saturating_mul(4);

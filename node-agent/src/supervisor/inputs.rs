@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mosec_provision::code::{CodeError, PreparedCode};
+use mosec_provision::code::{CodeError, PreparedCode, Start};
 use mosec_provision::isolation::Sandbox;
 use mosec_provision::model_files::{OFFLINE_HINT, View, cache_warnings};
 use mosec_provision::secrets::ProcessSecrets;
@@ -23,27 +23,33 @@ pub(super) struct Inputs {
 }
 
 impl Replica {
+    pub(super) fn next_start(&self) -> Start {
+        let (stage, mut failed_starts) = (self.pool.stage, 0);
+        self.update(|status| failed_starts = status.failed_starts);
+        Start { stage, failed_starts }
+    }
+
     pub(super) async fn prepare(&self, report: &StartReport<'_>) -> anyhow::Result<Arc<Inputs>> {
         let secrets = &self.wait_for_secrets(report).await?;
         let spec = &self.pool.spec;
+        let start = self.next_start();
         let store = self
             .agent
             .code
             .as_ref()
-            .map(|store| store.of_pipeline(&spec.name));
+            .map(|store| store.of_pipeline(&spec.name).for_start(start));
         let store = store.as_ref();
         let code = code::prepare(store, spec, &self.agent.config.python, secrets);
-        let mut code = report
+        let code = report
             .during(code, || code::preparation_phase(store, &spec.source))
             .await?;
         if let Some(warning) = &code.warning {
             self.add_message(warning);
         }
-        let models = self.wait_for_model_files(report, secrets).await?;
+        let models = self.wait_for_model_files(report, secrets, start).await?;
         let secrets = secrets.for_process()?;
         let sandbox = self.create_sandbox(&code, models.view.as_deref(), &secrets).await;
         let sandbox = sandbox.map_err(|error| CodeError::Isolation(error.to_string()))?;
-        code.record_start().await;
         Ok(Arc::new(Inputs {
             code,
             models,

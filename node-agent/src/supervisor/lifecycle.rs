@@ -6,7 +6,7 @@ use std::time::Duration;
 use mosec_shm_ring::{AgentChannel, ChannelConfig, ControlError, Readable};
 use mosec_types::{Generation, StartPhase, WorkerState, worker};
 
-use super::backoff::{BackOff, is_worth_waiting};
+use super::backoff::{BackOff, FIRST_PAUSE, is_worth_waiting};
 use super::fork::Template;
 use super::inputs::Inputs;
 use super::process::{Process, worker_spec};
@@ -65,9 +65,14 @@ pub(crate) async fn supervise(replica: Replica, templates: Arc<Templates>, shutd
             continue;
         }
         has_failed = true;
+        let mut next_start = replica.next_start();
+        next_start.failed_starts = end.ready_for.map_or(next_start.failed_starts + 1, |_| 0);
         // Only a request breaks a process, so a pause would prevent no loop. It would let one client delay all others.
         let pause = if end.is_broken {
             Duration::ZERO
+        } else if next_start.suspects_damage() {
+            // If another cause ended during the pause, a trial without the program's own changes would pass for a repair.
+            backoff.next_pause(None).min(FIRST_PAUSE)
         } else {
             backoff.next_pause(end.ready_for)
         };
@@ -99,11 +104,7 @@ pub(crate) async fn supervise(replica: Replica, templates: Arc<Templates>, shutd
             status.state = WorkerState::BackOff;
             status.pid = None;
             status.restarts += 1;
-            status.failed_starts = if end.ready_for.is_some() {
-                0
-            } else {
-                status.failed_starts + 1
-            };
+            status.failed_starts = next_start.failed_starts;
             status.last_error = Some(worker::trim_error(&end.error));
         });
         last_error = end.error;

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use mosec_provision::code::Start;
 use mosec_provision::model_files::{Access, View, model_dir_variable};
 use mosec_provision::secrets::StageSecrets;
 use mosec_types::StartPhase;
@@ -10,9 +11,6 @@ use tokio::process::Command;
 
 use super::progress::StartReport;
 use super::replica::Replica;
-
-/// Reading all model files can take minutes, so a new revision fails before that.
-const VERIFY_AFTER_FAILED_STARTS: u32 = 3;
 
 /// The model files of a replica.
 #[derive(Default)]
@@ -38,6 +36,7 @@ impl Replica {
         &self,
         report: &StartReport<'_>,
         secrets: &StageSecrets,
+        start: Start,
     ) -> anyhow::Result<Models> {
         if self.stage.model_files.is_empty() {
             return Ok(Models::default());
@@ -48,18 +47,12 @@ impl Replica {
                 .during(self.local_models(&access), || StartPhase::Downloading)
                 .await;
         };
-        let mut failed_starts = 0;
-        self.update(|status| failed_starts = status.failed_starts);
-        if failed_starts == VERIFY_AFTER_FAILED_STARTS {
-            store
-                .distrust(&self.pool.spec.name, self.pool.stage.revision, &self.stage)
-                .await;
-        }
         let (work, progress) = store.prepare(
             &self.pool.spec.name,
             self.pool.stage.revision,
             &self.stage,
             access,
+            start.suspects_damage(),
         );
         let view = report.during_with_line(work, || StartPhase::Downloading, || progress.borrow().clone());
         let view = view.await.map_err(anyhow::Error::msg)?;

@@ -50,7 +50,7 @@ def _run(request: dict[str, Any]) -> dict[str, object]:
         return {"pin": pin, "warnings": warnings}
     directory, blobs = map(Path, request["target"])
     snapshot = Snapshot(source, directory, blobs)
-    result = ThreadPoolExecutor().submit(snapshot.ensure, request["headroom"])
+    result = ThreadPoolExecutor().submit(snapshot.ensure, request["headroom"], request.get("reads_all", False))
     while wait([result], _INTERVAL).not_done:
         _send(progress=snapshot.progress())
     if getattr(result.exception(), "errno", None) in (errno.ENOSPC, errno.EDQUOT):

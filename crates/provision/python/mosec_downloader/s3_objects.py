@@ -22,6 +22,7 @@ _CHANGED = "restore the earlier content, or deploy again to pin the current one"
 class S3Objects(Source):
     """`owner`: the pipeline."""
 
+    has_hashes = False
     mismatch_advice = "check the store and proxies"
 
     def __init__(self, client: S3Client, model: Model, owner: str) -> None:

@@ -9,6 +9,7 @@ import hashlib
 import json
 import os
 import shutil
+import zlib
 from pathlib import Path
 
 from mosec_downloader.errors import DownloadError, MismatchError
@@ -35,11 +36,14 @@ class Snapshot:
         #: A file that is downloaded to learn its size.
         self._unmeasured: Path | None = None
 
-    def ensure(self, headroom: int = 0) -> None:
+    def ensure(self, headroom: int = 0, reads_all: bool = False) -> None:
         """Downloads missing and damaged files. Needs neither the source nor space if there are none.
 
-        `headroom`: bytes of the disk that must remain free.
+        `headroom`: bytes of the disk that must remain free. `reads_all`: whether to read the files that look intact.
         """
+        if reads_all:
+            self._files = self._read_list()
+            for_each(self._files, self._mark_if_damaged)
         files = self._read_list() or self._create_list(headroom)
         missing = [file for file in files if not is_verified(self._root / file.path, file)]
         for file in missing:
@@ -87,6 +91,28 @@ class Snapshot:
             (self._directory / "files.json").unlink(missing_ok=True)
             (self._root / file.path).unlink(missing_ok=True)
             raise
+        if not self._source.has_hashes:
+            _write(self._checksum_path(file), _checksum(self._root / file.path))
+
+    def _mark_if_damaged(self, file: File) -> None:
+        """Takes the time of verified files from one with the wrong content. An intact one stays usable offline."""
+        path, checksum = self._root / file.path, self._checksum_path(file)
+        if not is_verified(path, file):
+            return
+        try:
+            if checksum.exists():
+                is_intact = checksum.read_bytes() == _checksum(path)
+            else:
+                is_intact = self._source.digest(path, file, is_new=False) in (file.digest, None)
+        except DownloadError:
+            return
+        except OSError:
+            is_intact = False
+        if not is_intact:
+            os.utime(path, (0, 0))
+
+    def _checksum_path(self, file: File) -> Path:
+        return self._directory / "checksums" / hashlib.sha256(file.path.encode()).hexdigest()
 
     def _read_list(self) -> list[File]:
         try:
@@ -126,6 +152,14 @@ class Snapshot:
 def format_size(size: int) -> str:
     unit, name = next((unit, name) for unit, name in [(30, "GiB"), (20, "MiB"), (10, "KiB")] if max(size, 1024) >> unit)
     return f"{size / (1 << unit):.1f} {name}"
+
+
+def _checksum(path: Path) -> bytes:
+    crc = 0
+    with path.open("rb") as content:
+        while chunk := content.read(1 << 20):
+            crc = zlib.crc32(chunk, crc)
+    return b"%08x" % crc
 
 
 def _write(path: Path, content: bytes) -> None:

@@ -51,6 +51,8 @@ class Source(ABC):
     references: Sequence[str] = ()
     #: If false, a saved list may have the size of a wrong file, which the server has since replaced.
     pins_sizes = True
+    #: If false, `digest` may need the server, or may not know whether a file is intact.
+    has_hashes = True
     #: The remedy for a file with other content than expected.
     mismatch_advice = "check mirrors and proxies"
 

@@ -37,7 +37,7 @@ def for_each(files: list[File], action: Callable[[File], None]) -> None:
 def is_verified(path: Path, file: File) -> bool:
     try:
         found = path.stat()
-    except FileNotFoundError:
+    except (FileNotFoundError, PermissionError):
         return False
     return (found.st_size, found.st_mtime, stat.S_IMODE(found.st_mode)) == (file.size, _VERIFIED_TIME, _MODE)
 
@@ -131,5 +131,10 @@ def _receive(source: Source, path: Path, file: File) -> int:
 
 
 def _digest(source: Source, path: Path, file: File, is_new: bool) -> str | None:
-    """Returns `None` if the size is wrong."""
-    return source.digest(path, file, is_new) if path.stat().st_size == file.size else None
+    """Returns `None` if the size is wrong, or if the disk cannot read the file."""
+    try:
+        return source.digest(path, file, is_new) if path.stat().st_size == file.size else None
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        return None

@@ -20,6 +20,13 @@ pub(crate) async fn run<T: Send + 'static>(
     result.map_err(|error| CodeError::io(path, &error))
 }
 
+/// Like [`run`], but does not wait. Does nothing without a runtime.
+pub(super) fn spawn(work: impl FnOnce() + Send + 'static) {
+    if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+        runtime.spawn_blocking(work);
+    }
+}
+
 pub(super) async fn create_dir(path: &Path) -> Result<(), CodeError> {
     run(path, |path| std::fs::create_dir_all(path)).await
 }

@@ -13,6 +13,8 @@ mod environment;
 mod eviction;
 mod installer;
 mod integrity;
+pub(crate) mod no_follow;
+mod package_cache;
 pub(crate) mod program;
 mod repair;
 pub(crate) mod space;
@@ -40,7 +42,9 @@ use self::cache::{Cache, CachePin};
 use self::environment::{Interpreter, Recipe};
 pub(crate) use self::eviction::CacheLimits;
 pub use self::installer::{RequirementInputs, Requirements};
-use self::integrity::{CheckedDir, CheckedDirs, DirUse, Inventory};
+pub use self::integrity::Start;
+pub(crate) use self::integrity::pause_after;
+use self::integrity::{CheckedDirs, DirUse, Inventory};
 use self::repair::Provided;
 pub use self::sync::{REMOVAL_DELAY, sync_with_topology};
 use crate::inherited_env::InheritedEnv;
@@ -133,38 +137,33 @@ pub struct PreparedCode {
     /// Directories of the bundle and of the environment.
     pub dirs: Vec<PathBuf>,
     pins: Vec<CachePin>,
-    checked: Vec<Arc<CheckedDir>>,
-    uses: Vec<DirUse>,
+    bundle_use: Option<DirUse>,
+    environment_use: Option<DirUse>,
 }
 
 impl PreparedCode {
-    /// Records that a process starts with this code, and may change its files. Unless [`Self::record_ready`] follows, the
-    /// start counts as failed, and the next one checks the files more closely.
-    pub async fn record_start(&mut self) {
-        for dir in &self.checked {
-            self.uses.push(dir.begin_use().await);
-        }
-    }
-
     /// Records that the process, or one of its forks, is ready.
     pub fn record_ready(&self) {
-        self.uses.iter().for_each(DirUse::record_ready);
+        let uses = self.bundle_use.iter().chain(&self.environment_use);
+        uses.for_each(DirUse::record_ready);
+        // Only a download shows the first files of a bundle.
+        self.environment_use.iter().for_each(DirUse::adopt);
     }
 
     /// Keeps a directory until this is dropped.
-    fn add_dir(&mut self, provided: Provided) -> PathBuf {
-        let path = provided.dir.path().to_owned();
-        self.dirs.push(path.clone());
+    fn add_dir(&mut self, provided: Provided) -> (PathBuf, Option<DirUse>) {
+        self.dirs.push(provided.path.clone());
         self.pins.push(provided.pin);
-        self.checked.push(provided.dir);
         self.warning = self.warning.take().or(provided.warning);
-        path
+        (provided.path, provided.dir_use)
     }
 }
 
-/// Bundles and environments on this node. Clones share them. The name is set by [`CodeStore::of_pipeline`].
+/// Bundles and environments on this node. Clones share them.
+///
+/// The name is set by [`CodeStore::of_pipeline`], and the start by [`CodeStore::for_start`].
 #[derive(Clone)]
-pub struct CodeStore(Arc<Inner>, Option<PipelineName>);
+pub struct CodeStore(Arc<Inner>, Option<PipelineName>, Option<Start>);
 
 struct Inner {
     dir: PathBuf,
@@ -181,6 +180,8 @@ struct Inner {
     /// The last environment of each pipeline. A stopped pipeline does not pin it, but needs it for its next request.
     last_environments: Mutex<HashMap<PipelineName, String>>,
     package_caches: Cache,
+    /// Held by a thread that reads or writes the inventory of one of these caches.
+    package_inventories: Mutex<()>,
     checked: CheckedDirs,
     downloads: Arc<Semaphore>,
     installations: Arc<Semaphore>,
@@ -207,17 +208,24 @@ impl CodeStore {
             package_caches: Cache::open(dir.join("package-caches"), PACKAGE_CACHE_LIMITS)?,
             downloads: Arc::new(Semaphore::new(MAX_DOWNLOADS)),
             installations: Arc::new(Semaphore::new(MAX_INSTALLATIONS)),
+            package_inventories: Mutex::default(),
             checked: CheckedDirs::default(),
             last_environments: Mutex::default(),
             bundle_owners: Mutex::default(),
             dir,
         };
-        Ok(Self(Arc::new(inner), None))
+        Ok(Self(Arc::new(inner), None, None))
     }
 
     /// Returns the part of the store that a pipeline uses.
     pub fn of_pipeline(&self, name: &PipelineName) -> Self {
-        Self(self.0.clone(), Some(name.clone()))
+        Self(self.0.clone(), Some(name.clone()), self.2)
+    }
+
+    /// Returns a store that also checks and repairs the files, because a process will use them.
+    #[must_use]
+    pub fn for_start(self, start: Start) -> Self {
+        Self(self.0, self.1, Some(start))
     }
 
     /// Returns the name of the directory for a hash.
@@ -266,7 +274,8 @@ impl CodeStore {
     ) -> Result<PreparedCode, CodeError> {
         let bundle = code.source.bundle.take();
         if let Some(id) = bundle {
-            let dir = code.add_dir(self.provide_bundle(id).await?);
+            let (dir, dir_use) = code.add_dir(self.provide_bundle(id).await?);
+            code.bundle_use = dir_use;
             code.source.dir = dir.join(&code.source.dir).to_string_lossy().into_owned();
         }
         let source = &mut code.source;
@@ -330,8 +339,9 @@ impl CodeStore {
     ) -> Result<PreparedCode, CodeError> {
         let (required, mut minor) = (inputs.requires_python.clone(), recipe.base.minor);
         let environment = self.find_environment(recipe, inputs).await?;
-        let (name, checked) = (environment.name.clone(), environment.dir.clone());
-        let mut dir = code.add_dir(environment);
+        let name = environment.name.clone();
+        let (mut dir, dir_use) = code.add_dir(environment);
+        code.environment_use = dir_use;
         self.0.last_environments.lock().insert(spec.name.clone(), name);
         if spec.source.conda.is_empty() {
             code.base_python = Some(recipe.base.executable.clone());
@@ -340,7 +350,6 @@ impl CodeStore {
             dir.push("conda");
             let launcher = self.launcher(code.dirs.clone()).await?;
             let activated = installer::activate(&launcher, &recipe.installer, &dir, spec.has_workers()).await;
-            let activated = activated.inspect_err(|_| checked.record_failed_start());
             let activated = activated.map_err(CodeError::Conda)?;
             for (name, value) in activated.variables {
                 code.variables
@@ -464,17 +473,17 @@ impl CodeStore {
         let secrets = secrets.map_err(|error| CodeError::io(path, &error))?;
         own.extend(secrets.dir().map(Path::to_owned));
         // A cache would keep credentials in URLs, and give private packages to other pipelines.
-        if !uses_cache || secrets.dir().is_some() {
-            return recipe
-                .create(&self.launcher(own).await?, path, None, &secrets)
-                .await;
-        }
-        let (caches, name) = (&self.0.package_caches, self.entry(recipe.variables_id()));
-        let _pin = caches.ensure_dir(&name).await?;
-        let cache = caches.path(&name);
-        own.push(cache.clone());
+        let cache = match uses_cache && secrets.dir().is_none() {
+            true => {
+                self.open_package_cache(&self.entry(recipe.variables_id()))
+                    .await?
+            }
+            false => None,
+        };
+        let cache_dir = cache.as_ref().map(|cache| cache.path.as_path());
+        own.extend(cache_dir.map(Path::to_owned));
         recipe
-            .create(&self.launcher(own).await?, path, Some(&cache), &secrets)
+            .create(&self.launcher(own).await?, path, cache_dir, &secrets)
             .await
     }
 

@@ -60,6 +60,15 @@ impl Copies {
         .await
     }
 
+    /// Compares the content of a copy with its view, so that [`Self::ensure`] replaces a damaged one.
+    pub(super) async fn mark_damaged(&self, name: &str, view: &View) -> Result<(), CodeError> {
+        let copy = self.cache.path(name);
+        disk::run(&view.dir(), move |view| {
+            Originals::find(view, |_| true)?.mark_damaged(&copy)
+        })
+        .await
+    }
+
     /// Creates a copy if it is missing. Replaces a changed one, unless another process uses it.
     pub(super) async fn ensure(
         &self,

@@ -3,7 +3,7 @@
 //! Workers can put links into a copy. It is therefore only created, compared and removed, and never repaired.
 
 use std::fs::{self, File, Metadata};
-use std::io::{self, Read as _};
+use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
@@ -14,10 +14,13 @@ use mosec_files::durable::parent;
 use mosec_os::host;
 
 use super::uploaded::{RESERVED_BYTES, VERIFIED_TIME};
-use crate::code::space;
+use crate::code::{no_follow, space};
 
 /// Bytes between two checks of the free space, and two reports.
 const STEP_BYTES: u64 = 32 << 20;
+
+/// Bytes that a comparison of two files reads at once.
+const COMPARED_BYTES: usize = 256 << 10;
 
 /// Part of the name of each copy. Copies are not synced to the disk, so those of an earlier boot may be incomplete.
 pub(super) static BOOT: LazyLock<String> =
@@ -64,18 +67,27 @@ impl Originals {
         })
     }
 
-    /// Makes the next download read all pinned files, and replace the damaged ones.
-    pub(super) fn forget_verification(&self) -> io::Result<()> {
-        self.pinned_files()
-            .try_for_each(|(name, _)| File::open(self.view.join(name))?.set_modified(UNIX_EPOCH))
+    /// Reads the files of `copy` that look unchanged. If one differs, [`Self::are_in`] reports it from now on.
+    pub(super) fn mark_damaged(&self, copy: &Path) -> io::Result<()> {
+        for (name, _) in self.pinned_files() {
+            if let Ok(file) = no_follow::open_file(copy, name)
+                && is_verified(&file.metadata()?)
+                && !are_equal(&File::open(self.view.join(name))?, &file).unwrap_or(false)
+            {
+                return file.set_modified(UNIX_EPOCH);
+            }
+        }
+        Ok(())
     }
 
     /// Returns whether `copy` has all pinned files, unchanged.
     pub(super) fn are_in(&self, copy: &Path) -> bool {
         self.pinned_files().all(|(name, original)| {
             let found = fs::symlink_metadata(copy.join(name));
-            found.is_ok_and(|found| found.len() == original.len() && is_verified(&found))
-                && !Self::has_new_log(copy, name)
+            let is_readable = |found: &Metadata| found.mode() & 0o400 != 0;
+            found.is_ok_and(|found| {
+                found.len() == original.len() && is_verified(&found) && is_readable(&found)
+            }) && !Self::has_new_log(copy, name)
         })
     }
 
@@ -157,6 +169,21 @@ impl Originals {
 /// of another version, unless it takes only a fifth of the free space.
 fn needed_bytes(size: u64, headroom: u64) -> u64 {
     size + (size + headroom).min(4 * size).max(RESERVED_BYTES)
+}
+
+/// Returns whether `copy` begins with the content of `original`.
+fn are_equal(original: &File, mut copy: &File) -> io::Result<bool> {
+    let mut original = BufReader::with_capacity(COMPARED_BYTES, original);
+    let mut found = vec![0; COMPARED_BYTES];
+    loop {
+        let expected = original.fill_buf()?;
+        let length = expected.len();
+        copy.read_exact(&mut found[..length])?;
+        if length == 0 || *expected != found[..length] {
+            return Ok(length == 0);
+        }
+        original.consume(length);
+    }
 }
 
 fn is_pinned(name: &Path) -> bool {

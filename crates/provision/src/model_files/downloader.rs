@@ -38,6 +38,7 @@ struct Request<'a> {
     model: &'a ModelFiles,
     target: Option<[&'a Path; 2]>,
     headroom: u64,
+    reads_all: bool,
     uses_login: bool,
     owner: Option<&'a PipelineName>,
     variables: &'a BTreeMap<&'static str, String>,
@@ -98,7 +99,7 @@ pub async fn find_pin(
 ) -> Result<Pinned, String> {
     let access = Access::of_deployer(pipeline, stage);
     let result = Downloader::of_user(python)
-        .run(model, None, 0, &access, drop)
+        .run(model, None, 0, false, &access, drop)
         .await;
     result.map_err(|failure| failure.problem)
 }
@@ -115,12 +116,13 @@ impl Downloader {
     }
 
     /// Returns the pin. `target`: the directories of the entry and of the blobs. Without it, downloads nothing.
-    /// `headroom`: bytes that a download must leave free.
+    /// `headroom`: bytes that a download must leave free. `reads_all`: whether to read the files that look intact.
     pub(super) async fn run(
         &self,
         model: &ModelFiles,
         target: Option<[&Path; 2]>,
         headroom: u64,
+        reads_all: bool,
         access: &Access,
         on_progress: impl Fn(String),
     ) -> Result<Pinned, Failure> {
@@ -142,6 +144,7 @@ impl Downloader {
                 model,
                 target,
                 headroom,
+                reads_all,
                 uses_login,
                 owner: access.owner.as_ref(),
                 variables: &access.variables,

@@ -100,7 +100,7 @@ async fn download(
 ) -> anyhow::Result<Download> {
     let downloader = Downloader::of_user(python);
     if model.pin().is_empty() {
-        let pinned = downloader.run(&model, None, 0, access, drop).await;
+        let pinned = downloader.run(&model, None, 0, false, access, drop).await;
         let pinned = pinned.map_err(|failure| anyhow!(failure.problem))?;
         if let Some(problem) = pinned.selection_error {
             bail!(problem);
@@ -121,7 +121,7 @@ async fn download(
         }
     };
     let result = downloader
-        .run(&model, Some([&dir, &cache.join("blobs")]), 0, access, log)
+        .run(&model, Some([&dir, &cache.join("blobs")]), 0, false, access, log)
         .await;
     let remedy = match lock {
         Ok(_) => String::new(),

@@ -21,14 +21,13 @@ use tokio::sync::watch;
 
 use super::access::Access;
 use super::copies::Copies;
-use super::copy::Originals;
 use super::downloader::{Downloader, Failure, Pinned};
 use super::offline::allows_other_downloads;
 use super::uploaded;
-use super::view::{View, entry_dir};
+use super::view::{View, entry_dir, make_readable};
 use crate::code::cache::Cache;
 use crate::code::space::{self, SpaceWatch};
-use crate::code::{CacheLimits, CodeError, REMOVAL_DELAY, disk};
+use crate::code::{CacheLimits, CodeError, REMOVAL_DELAY, disk, pause_after};
 use crate::inherited_env::InheritedEnv;
 
 /// Maximum number of unused views. Each removal reads the sizes of their files.
@@ -39,6 +38,8 @@ const MIN_MISMATCH_PAUSE: Duration = Duration::from_secs(60);
 const MISMATCH_PAUSE_FACTOR: u32 = 20;
 
 type Preparation = BoxFuture<'static, Result<Arc<View>, String>>;
+/// The name of the copy, and whether all files are read.
+type PreparationKey = (String, bool);
 /// The last line that the downloader has reported.
 type Progress = watch::Receiver<String>;
 
@@ -48,10 +49,11 @@ pub struct ModelStore {
     copies: Copies,
     downloader: Downloader,
     control: ControlClient,
-    /// By the name of the copy.
-    preparations: Mutex<HashMap<String, (WeakShared<Preparation>, Progress)>>,
+    preparations: Mutex<HashMap<PreparationKey, (WeakShared<Preparation>, Progress)>>,
     /// Errors about wrong hashes, each with the end of its pause, by the name of the copy.
     mismatches: Mutex<HashMap<String, (String, Instant)>>,
+    /// The end of the pause after all files were read, by the name of the copy.
+    next_readings: Mutex<HashMap<String, Instant>>,
     bytes: IntGauge,
     /// Set by [`Self::sync_with_topology`].
     topology: OnceLock<watch::Receiver<Arc<Topology>>>,
@@ -95,6 +97,7 @@ impl ModelStore {
             control,
             preparations: Mutex::default(),
             mismatches: Mutex::default(),
+            next_readings: Mutex::default(),
             bytes,
             topology: OnceLock::new(),
         }))
@@ -102,17 +105,20 @@ impl ModelStore {
 
     /// Returns a future that checks a view, downloads what it lacks, and copies it.
     ///
-    /// Concurrent callers share the work, which is cancelled if all of them stop waiting.
+    /// Concurrent callers share the work, which is cancelled if all of them stop waiting. The check compares sizes and
+    /// times, which a faulty disk does not change. With `suspects_damage`, it also reads the files.
     pub fn prepare(
         self: &Arc<Self>,
         pipeline: &PipelineName,
         revision: Revision,
         stage: &StageSpec,
         access: Access,
+        suspects_damage: bool,
     ) -> (Shared<Preparation>, Progress) {
-        let (models, is_online) = (&stage.model_files, allows_other_downloads(stage));
-        let name = View::name_for(pipeline, models);
-        let key = self.copies.name_for(pipeline, revision, stage);
+        let name = View::name_for(pipeline, &stage.model_files);
+        let copy_name = self.copies.name_for(pipeline, revision, stage);
+        let reads_all = suspects_damage && !self.was_read_recently(&copy_name);
+        let key = (copy_name.clone(), reads_all);
         let mut preparations = self.preparations.lock();
         // The sender is dropped when the work has finished or was cancelled.
         preparations.retain(|_, (_, progress)| progress.has_changed().is_ok());
@@ -124,43 +130,24 @@ impl ModelStore {
         let (sender, progress) = watch::channel(String::new());
         let work = self
             .clone()
-            .fill(name, key.clone(), models.clone(), is_online, access, sender);
+            .fill(name, copy_name, stage.clone(), reads_all, access, sender);
         let work = work.boxed().shared();
         preparations.extend(work.downgrade().map(|work| (key, (work, progress.clone()))));
         (work, progress)
     }
 
-    /// Makes the next [`Self::prepare`] read the files of a stage, and copy them again unless a process uses the copy.
-    ///
-    /// Other starts compare only sizes and times, which a faulty disk does not change.
-    pub async fn distrust(&self, pipeline: &PipelineName, revision: Revision, stage: &StageSpec) {
-        let view = self.views.path(&View::name_for(pipeline, &stage.model_files));
-        let (copies, copy) = (
-            self.copies.cache.clone(),
-            self.copies.name_for(pipeline, revision, stage),
-        );
-        let models = stage.model_files.clone();
-        let forget = move |view: &Path| {
-            copies.remove_if_unused(&copy)?;
-            // The file of a URL would be downloaded again even if it is intact, and its server may be unavailable.
-            let checked = models
-                .iter()
-                .enumerate()
-                .filter(|(_, model)| model.kind() != ModelKind::Http);
-            let mut dirs = checked.map(|(index, model)| entry_dir(view, index, model));
-            dirs.try_for_each(|dir| Originals::find(&dir, |_| true)?.forget_verification())
-        };
-        if let Err(error) = disk::run(&view, forget).await {
-            tracing::debug!(%error, "cannot mark model files for a verification");
-        }
+    fn was_read_recently(&self, copy_name: &str) -> bool {
+        let mut next_readings = self.next_readings.lock();
+        next_readings.retain(|_, next| Instant::now() < *next);
+        next_readings.contains_key(copy_name)
     }
 
     async fn fill(
         self: Arc<Self>,
         name: String,
         copy_name: String,
-        models: Vec<ModelFiles>,
-        is_online: bool,
+        stage: StageSpec,
+        reads_all: bool,
         access: Access,
         progress: watch::Sender<String>,
     ) -> Result<Arc<View>, String> {
@@ -177,20 +164,23 @@ impl ModelStore {
                 result => break result.map_err(|error| error.to_string())?,
             }
         };
-        let cache = self.views.clone();
+        let (cache, begin) = (self.views.clone(), Instant::now());
         let mut view = View {
             name,
-            models,
+            is_online: allows_other_downloads(&stage),
+            models: stage.model_files,
             cache,
             _pin: pin,
-            is_online,
             writable: None,
             copy: None,
             warnings: Vec::new(),
         };
+        if reads_all && let Err(error) = disk::run(&view.dir(), make_readable).await {
+            tracing::debug!(%error, "cannot restore the permissions of model files");
+        }
         for (index, model) in view.models.iter().enumerate() {
             let (dir, start) = (entry_dir(&view.dir(), index, model), Instant::now());
-            let result = self.download(model, &dir, &access, &progress).await;
+            let result = self.download(model, &dir, reads_all, &access, &progress).await;
             let pinned = result.map_err(|failure| {
                 let problem = format!("cannot get the model files of {model}: {}", failure.problem);
                 if failure.has_wrong_hash {
@@ -205,6 +195,12 @@ impl ModelStore {
             view.warnings.extend(pinned.warnings);
         }
         view.link_kernels().await.map_err(|error| error.to_string())?;
+        if reads_all {
+            let marked = self.copies.mark_damaged(&copy_name, &view).await;
+            marked.map_err(|error| error.to_string())?;
+            let next = pause_after(begin);
+            self.next_readings.lock().insert(copy_name.clone(), next);
+        }
         let progress = Arc::new(progress);
         let copied = self.add_copy(&mut view, &copy_name, &progress).await;
         copied.map_err(|error| error.to_string())?;
@@ -253,6 +249,7 @@ impl ModelStore {
         self: &Arc<Self>,
         model: &ModelFiles,
         dir: &Path,
+        reads_all: bool,
         access: &Access,
         progress: &watch::Sender<String>,
     ) -> Result<Pinned, Failure> {
@@ -263,10 +260,22 @@ impl ModelStore {
             .map_or(0, |space| space.headroom());
         loop {
             let result = match model.kind() {
-                ModelKind::Path => uploaded::fetch(&self.control, model, dir, &self.blobs, headroom, report)
-                    .await
-                    .map(|()| Pinned::default()),
-                _ => self.downloader.run(model, target, headroom, access, report).await,
+                ModelKind::Path => uploaded::fetch(
+                    &self.control,
+                    model,
+                    dir,
+                    &self.blobs,
+                    headroom,
+                    reads_all,
+                    report,
+                )
+                .await
+                .map(|()| Pinned::default()),
+                _ => {
+                    self.downloader
+                        .run(model, target, headroom, reads_all, access, report)
+                        .await
+                }
             };
             let failure = match result {
                 Ok(pinned) => return Ok(pinned),

@@ -27,13 +27,14 @@ pub(super) const RESERVED_BYTES: u64 = 64 << 20;
 
 /// Downloads missing and damaged parts into `dir/snapshots/DIGEST`. Needs no control plane if there are none.
 ///
-/// `headroom`: bytes that the download must leave free.
+/// `headroom`: bytes that the download must leave free. `reads_all`: whether to read the files that look intact.
 pub(super) async fn fetch(
     control: &ControlClient,
     model: &ModelFiles,
     dir: &Path,
     blobs: &Path,
     headroom: u64,
+    reads_all: bool,
     on_progress: impl Fn(String),
 ) -> Result<(), Failure> {
     let id = model
@@ -45,7 +46,15 @@ pub(super) async fn fetch(
         dir.join("snapshots").join(id.to_string()),
         blobs.to_owned(),
     );
-    let (missing, needed) = on_disk(&root, move |root| link_missing(list, root, &store)).await?;
+    let find_missing = move |root: &Path| {
+        if reads_all {
+            list.files
+                .iter()
+                .try_for_each(|file| mark_if_damaged(file, root))?;
+        }
+        link_missing(list, root, &store)
+    };
+    let (missing, needed) = on_disk(&root, find_missing).await?;
     check_space(blobs, needed, headroom).await?;
     let mut done = size - missing.iter().map(|file| file.size).sum::<u64>();
     for listed in missing {
@@ -104,15 +113,7 @@ async fn complete_part(
     part: Part,
 ) -> Result<(), Failure> {
     let reader = file.clone();
-    let is_present = on_disk(path, move |_| {
-        if reader.metadata()?.len() < part.offset + part.size as u64 {
-            return Ok(false);
-        }
-        let mut bytes = vec![0; part.size];
-        reader.read_exact_at(&mut bytes, part.offset)?;
-        Ok(id_of(&bytes) == part.id)
-    });
-    if is_present.await? {
+    if on_disk(path, move |_| Ok(has_part(&reader, &part))).await? {
         return Ok(());
     }
     // Other downloads may have taken the space since the start.
@@ -123,6 +124,20 @@ async fn complete_part(
         file.write_all_at(&bytes, part.offset)
     })
     .await
+}
+
+/// A part that cannot be read counts as missing, because a write can replace a bad sector.
+fn has_part(file: &File, part: &Part) -> bool {
+    let mut bytes = vec![0; part.size];
+    file.read_exact_at(&mut bytes, part.offset).is_ok() && id_of(&bytes) == part.id
+}
+
+/// Takes the time of verified files from one with the wrong content.
+fn mark_if_damaged(listed: &ListedFile, root: &Path) -> io::Result<()> {
+    match File::open(root.join(&listed.path)) {
+        Ok(file) if !listed.ranges().all(|part| has_part(&file, &part)) => file.set_modified(UNIX_EPOCH),
+        _ => Ok(()),
+    }
 }
 
 async fn download(control: &ControlClient, id: BundleId) -> Result<Bytes, Failure> {

@@ -1,6 +1,6 @@
 //! The directory with the model files of a stage, and the variables that lead libraries to it.
 
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
@@ -200,6 +200,22 @@ pub(super) fn hash_of_text(text: &str) -> String {
 
 fn repo_dir_name(kind: &str, name: &str) -> String {
     format!("{kind}--{}", name.replace('/', "--"))
+}
+
+/// Gives the owner access to all files and directories of a view that it cannot read. Skips links. Blocks.
+pub(super) fn make_readable(view: &Path) -> io::Result<()> {
+    let mut remaining = vec![view.to_owned()];
+    while let Some(path) = remaining.pop() {
+        let found = fs::symlink_metadata(&path)?;
+        let needed = if found.is_dir() { 0o500 } else { 0o400 };
+        if !found.is_symlink() && found.mode() & needed != needed {
+            fs::set_permissions(&path, fs::Permissions::from_mode(needed | 0o200))?;
+        }
+        if found.is_dir() {
+            remaining.extend(fs::read_dir(path)?.flatten().map(|entry| entry.path()));
+        }
+    }
+    Ok(())
 }
 
 /// Recreates a directory with symbolic links to the files of snapshots. Copies the references, which libraries rewrite.

@@ -107,16 +107,31 @@ def download(store, tmp_path, monkeypatch):
     main = importlib.import_module("mosec_downloader.main")
     monkeypatch.setattr("mosec_downloader.retries._PAUSES", (0, 0))
 
-    def download(model, owner="a", variables=TEAM_KEYS):
+    def download(model, owner="a", variables=TEAM_KEYS, reads_all=False):
         request = {"model": model, "owner": owner, "variables": variables, "permission": "nothing", "headroom": 0}
         if "digest" not in model:
             model["digest"] = main._run(request | {"target": None})["pin"]
         view = tmp_path / owner / model["digest"]
-        main._run(request | {"target": [view, tmp_path / "blobs"]})
+        main._run(request | {"target": [view, tmp_path / "blobs"], "reads_all": reads_all})
         root = view / "snapshots" / model["digest"]
         return {str(path.relative_to(root)): path.read_bytes() for path in root.rglob("*") if path.is_file()}
 
     return download
+
+
+@pytest.mark.parametrize("content", [PART, [PART, b"rest"]], ids=["one part", "two parts"])
+def test_only_a_damaged_object_needs_the_store_again(store, download, tmp_path, content):
+    store.put("damaged/weights", content)
+    model = {"url": "s3://models/damaged/"}
+    expected = download(model)
+    store.relay.reset()
+    assert download(model, reads_all=True) == expected and not store.relay.requests
+    [path] = tmp_path.rglob("weights")
+    found = path.stat()
+    path.write_bytes(bytes(found.st_size))
+    os.utime(path, ns=(found.st_atime_ns, found.st_mtime_ns))
+    assert download(model) != expected
+    assert download(model, reads_all=True) == expected
 
 
 def peak_mib(pid):

@@ -2,7 +2,7 @@
 //!
 //! A directory `name` is complete if the file `name.complete` is next to it. The modification times of these files give the
 //! order of the last uses. Incomplete directories are removed when the cache is opened, or before the next attempt to create
-//! them. [`integrity`](super::integrity) uses the content of this file, and the file `name.idle`.
+//! them. [`integrity`](super::integrity) uses the content of this file, and the files `name.idle` and `name.trial`.
 
 mod use_order;
 
@@ -26,6 +26,8 @@ use super::{CodeError, disk, space};
 const COMPLETE_SUFFIX: &str = ".complete";
 /// Suffix of the files that mark directories which no process uses.
 const IDLE_SUFFIX: &str = ".idle";
+/// Suffix of the files that mark replacements which are not accepted yet.
+const TRIAL_SUFFIX: &str = ".trial";
 /// Separates a name from the number of its replacement.
 const REPLACEMENT_SEPARATOR: char = '~';
 /// Prefix of directories that are being removed.
@@ -70,8 +72,8 @@ impl Cache {
             this.order.observe(&this.marker(name));
         }
         for name in this.file_names()? {
-            let dir = name.strip_suffix(COMPLETE_SUFFIX);
-            let dir = dir.or(name.strip_suffix(IDLE_SUFFIX)).unwrap_or(&name);
+            let mut suffixes = [COMPLETE_SUFFIX, IDLE_SUFFIX, TRIAL_SUFFIX].into_iter();
+            let dir = suffixes.find_map(|it| name.strip_suffix(it)).unwrap_or(&name);
             if !complete.contains(dir)
                 && let Err(error) = remove(&this.path(&name))
             {
@@ -85,18 +87,19 @@ impl Cache {
         self.dir.join(name)
     }
 
-    /// Returns the name of the newest complete replacement of a directory, or else `name`.
+    /// Returns the name of the newest accepted replacement of a directory, or else `name`.
     pub(super) fn current(&self, name: &str) -> String {
-        match self.replacements(name) {
-            0 => name.to_owned(),
-            number => format!("{name}{REPLACEMENT_SEPARATOR}{number}"),
-        }
+        self.current_and_next(name).0
     }
 
-    /// Returns the name for the next replacement of a directory. Running processes can then keep the current one.
-    pub(super) fn next(&self, name: &str) -> String {
-        let number = self.replacements(name).saturating_add(1);
-        format!("{name}{REPLACEMENT_SEPARATOR}{number}")
+    /// Also returns the name for the next replacement. Running processes can then keep the current one.
+    pub(super) fn current_and_next(&self, name: &str) -> (String, String) {
+        let numbered = |number: u32| match number {
+            0 => name.to_owned(),
+            number => format!("{name}{REPLACEMENT_SEPARATOR}{number}"),
+        };
+        let number = self.replacements(name);
+        (numbered(number), numbered(number.saturating_add(1)))
     }
 
     fn replacements(&self, name: &str) -> u32 {
@@ -105,6 +108,7 @@ impl Cache {
                 .strip_prefix(REPLACEMENT_SEPARATOR)?
                 .parse()
                 .ok()
+                .filter(|_| !self.trial_marker(&dir).exists())
         };
         let dirs = self.complete_dirs().unwrap_or_default();
         dirs.into_iter().filter_map(number).max().unwrap_or(0)
@@ -316,6 +320,7 @@ impl Cache {
         let removed = self.dir.join(format!("{REMOVED_PREFIX}{name}"));
         remove(&self.idle_marker(name))?;
         fs::remove_file(self.marker(name))?;
+        remove(&self.trial_marker(name))?;
         fs::rename(self.path(name), &removed)?;
         Ok(Some(removed))
     }
@@ -327,13 +332,15 @@ impl Cache {
     /// Sets the time of the last use in another thread. If this fails, the directory may only be removed earlier.
     pub(crate) fn record_use(&self, name: &str) {
         let (marker, order) = (self.marker(name), self.order.clone());
-        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn_blocking(move || order.record(&marker));
-        }
+        disk::spawn(move || order.record(&marker));
     }
 
     pub(super) fn idle_marker(&self, name: &str) -> PathBuf {
         self.dir.join(format!("{name}{IDLE_SUFFIX}"))
+    }
+
+    pub(super) fn trial_marker(&self, name: &str) -> PathBuf {
+        self.dir.join(format!("{name}{TRIAL_SUFFIX}"))
     }
 
     pub(super) fn marker(&self, name: &str) -> PathBuf {

@@ -1,51 +1,68 @@
 //! The files that a directory had when it was created, and their comparison with the present ones. All functions block.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, Metadata};
-use std::io::{self, BufRead as _, BufReader, Read as _};
-use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::MetadataExt as _;
+use std::fs::{self, File};
+use std::io;
 use std::path::Path;
 
-use rustix::fs::{Mode, OFlags};
+use mosec_files::durable;
+use mosec_types::StageKey;
 use serde::{Deserialize, Serialize};
 
-use super::policy::{Change, Claim, Kind};
+use super::policy::{Change, Period, is_damage, is_doubtful};
+use super::stamp::{Stamp, checksum, has_only_zeros, is_bytecode, list_files};
 
-/// The owner's permissions to read and to execute.
-const NEEDED_PERMISSIONS: u32 = 0o500;
-const READ_BYTES: usize = 256 << 10;
+/// A change remembers this many stages that have become ready with it.
+const MAX_READY_STAGES: usize = 16;
 
 /// Files and links by their relative paths. Has no names that are not UTF-8.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(in crate::code) struct Inventory(pub(super) BTreeMap<String, Entry>);
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Entry {
-    pub(super) size: u64,
-    mode: u32,
-    /// Seconds and nanoseconds. Only compared for equality, so the clock does not matter.
-    modified: (i64, i64),
+    stamp: Stamp,
     /// CRC-32 of the content, or of the target of a link. It only has to reveal accidents.
     crc: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) claim: Option<Claim>,
+    changed: Option<Changed>,
+}
+
+/// The last known state of a file that has changed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Changed {
+    /// `None` if the file is missing.
+    stamp: Option<Stamp>,
+    is_damage: bool,
+    is_doubtful: bool,
+    /// The stages that have become ready with this state. Others may still fail because of it.
+    ready: Vec<StageKey>,
+}
+
+/// The circumstances of [`Inventory::compare`].
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Comparison {
+    pub(super) period: Period,
+    /// Whether to read the files that look unchanged.
+    pub(super) reads_all: bool,
+    /// The stage that has just become ready.
+    pub(super) ready: Option<StageKey>,
 }
 
 impl Inventory {
     pub(in crate::code) fn of(dir: &Path) -> io::Result<Self> {
+        Self::default().renew(dir)
+    }
+
+    /// Returns an inventory of the present files. Reads only those that are new or look changed.
+    pub(in crate::code) fn renew(mut self, dir: &Path) -> io::Result<Self> {
         let mut entries = BTreeMap::new();
-        for (name, found) in list_files(dir)? {
+        for (name, stamp) in list_files(dir)? {
+            let known = self.0.remove(&name).filter(|it| it.stamp.looks_like(&stamp));
             // A package may contain a file that its owner cannot read.
-            if let Ok(crc) = checksum(&dir.join(&name), &found) {
-                let entry = Entry {
-                    size: found.len(),
-                    mode: found.mode(),
-                    modified: modified(&found),
-                    crc,
-                    claim: None,
-                };
-                entries.insert(name, entry);
+            if let Some(crc) = known.map(|it| it.crc).or_else(|| checksum(dir, &name, &stamp)) {
+                let changed = None;
+                entries.insert(name, Entry { stamp, crc, changed });
             }
         }
         Ok(Self(entries))
@@ -58,126 +75,125 @@ impl Inventory {
     }
 
     /// Returns `None` if the file is damaged, or if an earlier release has written it.
-    pub(super) fn read(path: &Path) -> Option<Self> {
-        let text = fs::read_to_string(path).ok()?;
+    pub(in crate::code) fn read(marker: &Path) -> Option<Self> {
+        let text = fs::read_to_string(marker).ok()?;
         let (crc, json) = text.split_at_checked(8)?;
         let is_intact = u32::from_str_radix(crc, 16) == Ok(crc32fast::hash(json.as_bytes()));
         serde_json::from_str(json).ok().filter(|_| is_intact)
     }
 
-    /// Returns all entries except bytecode, which Python rewrites, and which users delete.
-    pub(super) fn files(&mut self) -> impl Iterator<Item = (&String, &mut Entry)> {
-        self.0.iter_mut().filter(|(name, _)| !is_bytecode(name))
+    /// Replaces the content of an existing marker. Keeps its modification time, which belongs to the cache.
+    pub(in crate::code) fn save(&self, marker: &Path) -> io::Result<()> {
+        let last_use = fs::metadata(marker)?.modified()?;
+        durable::write(marker, &self.encode()?)?;
+        File::open(marker)?.set_modified(last_use)
+    }
+
+    pub(super) fn size(&self) -> u64 {
+        self.0.values().map(|entry| entry.stamp.size).sum()
+    }
+
+    /// Reads all files, and returns the first one that is not intact.
+    pub(in crate::code) fn find_changed(&self, dir: &Path) -> Option<&String> {
+        let present = list_files(dir).unwrap_or_default();
+        let mut entries = self.0.iter();
+        let changed = entries.find(|(name, entry)| !entry.is_intact(dir, name, present.get(*name)));
+        changed.map(|(name, _)| name)
+    }
+
+    /// Records the changes of all files except bytecode, which Python rewrites. Returns whether it has found new ones.
+    pub(super) fn compare(&mut self, dir: &Path, comparison: Comparison) -> io::Result<bool> {
+        let (present, mut has_news) = (list_files(dir)?, false);
+        for (name, entry) in self.0.iter_mut().filter(|(name, _)| !is_bytecode(name)) {
+            let before = entry.clone();
+            entry.compare(dir, name, present.get(name), comparison);
+            has_news |= *entry != before;
+        }
+        Ok(has_news)
+    }
+
+    /// Returns the files that no program has changed, but that are not intact.
+    pub(super) fn damaged(&self) -> Vec<String> {
+        self.select(|changed| changed.is_damage)
+    }
+
+    /// Returns the files whose changes may be the program's, but may also keep this stage from starting.
+    pub(super) fn doubtful(&self, stage: StageKey) -> Vec<String> {
+        self.select(|it| !it.is_damage && it.is_doubtful && !it.ready.contains(&stage))
+    }
+
+    fn select(&self, is_wanted: impl Fn(&Changed) -> bool) -> Vec<String> {
+        let entries = self.0.iter();
+        let wanted = entries.filter(|(_, entry)| entry.changed.as_ref().is_some_and(&is_wanted));
+        wanted.map(|(name, _)| name.clone()).collect()
     }
 
     /// Returns the bytecode in `dir` that may be damaged. Python would fail with it instead of compiling the source.
     pub(super) fn doubtful_bytecode(&self, dir: &Path) -> io::Result<Vec<String>> {
-        let is_doubtful = |name: &String| {
+        let is_doubtful = |(name, found): &(String, Stamp)| {
             let entry = self.0.get(name);
-            is_bytecode(name) && entry.is_none_or(|entry| !entry.has_content(&dir.join(name)))
+            is_bytecode(name) && entry.is_none_or(|entry| !entry.is_intact(dir, name, Some(found)))
         };
-        let names = list_files(dir)?.into_iter().map(|(name, _)| name);
-        Ok(names.filter(is_doubtful).collect())
+        let files = list_files(dir)?.into_iter().filter(is_doubtful);
+        Ok(files.map(|(name, _)| name).collect())
     }
 }
 
 impl Entry {
-    pub(super) fn kind(&self, name: &str) -> Kind {
-        let file = name.rsplit('/').next().unwrap_or(name);
-        let is_source = [".py", ".pth", ".so", ".dylib", "pyvenv.cfg"]
-            .iter()
-            .any(|end| file.ends_with(end));
-        // Archives from Windows make all files executable, also data.
-        let is_program = self.mode & 0o100 != 0 && (!file.contains('.') || file.ends_with(".sh"));
-        Kind {
-            is_code: is_source || is_program || file.contains(".so."),
-            claim: self.claim,
-        }
-    }
-
-    /// Returns the change that the metadata of a file suggest. Only [`Self::has_content`] can confirm it.
-    pub(super) fn apparent_change(&self, path: &Path) -> Option<Change> {
-        let Ok(found) = fs::symlink_metadata(path) else {
-            return Some(Change::Missing);
+    /// Returns whether the file is data that has other content than at first, and not only less.
+    pub(super) fn may_be_own_data(&self, dir: &Path, name: &str, original: &Path) -> bool {
+        let Some(found) = self.changed.as_ref().and_then(|it| it.stamp) else {
+            return false;
         };
-        match found.len() {
-            _ if !self.has_mode(&found) => Some(Change::Missing),
-            0 if self.size > 0 => Some(Change::Emptied),
-            size if size < self.size => Some(Change::Shorter),
-            size if size > self.size || modified(&found) != self.modified => Some(Change::Rewritten),
-            _ => None,
-        }
+        let is_shorter = (1..self.stamp.size).contains(&found.size);
+        is_shorter
+            && !self.stamp.is_code(name)
+            && checksum(dir, name, &found) != checksum(original, name, &found)
     }
 
-    pub(super) fn has_content(&self, path: &Path) -> bool {
-        fs::symlink_metadata(path).is_ok_and(|found| {
-            let is_similar = found.len() == self.size && self.has_mode(&found);
-            is_similar && checksum(path, &found).is_ok_and(|crc| crc == self.crc)
-        })
-    }
-
-    /// Records the present modification time of an intact file, so that the next check does not read it.
-    pub(super) fn refresh(&mut self, path: &Path) {
-        if let Ok(found) = fs::symlink_metadata(path) {
-            (self.modified, self.claim) = (modified(&found), None);
-        }
-    }
-
-    /// Returns whether a file has the same type, and has lost no permission.
-    fn has_mode(&self, found: &Metadata) -> bool {
-        const FILE_TYPE: u32 = 0o170_000;
-        let compared = FILE_TYPE | (self.mode & NEEDED_PERMISSIONS);
-        found.mode() & compared == self.mode & compared
-    }
-}
-
-fn is_bytecode(name: &str) -> bool {
-    name.ends_with(".pyc") && name.rsplit('/').nth(1) == Some("__pycache__")
-}
-
-fn modified(found: &Metadata) -> (i64, i64) {
-    (found.mtime(), found.mtime_nsec())
-}
-
-/// Returns the relative paths of all files and links. Skips directories that cannot be read.
-fn list_files(root: &Path) -> io::Result<Vec<(String, Metadata)>> {
-    let (mut files, mut remaining) = (Vec::new(), vec![(String::new(), root.to_owned())]);
-    while let Some((prefix, dir)) = remaining.pop() {
-        let entries = match fs::read_dir(dir) {
-            Err(_) if !prefix.is_empty() => continue,
-            entries => entries?,
+    fn compare(&mut self, dir: &Path, name: &str, found: Option<&Stamp>, comparison: Comparison) {
+        let is_known = match &self.changed {
+            Some(changed) => Stamp::are_alike(changed.stamp.as_ref(), found),
+            None => Stamp::are_alike(Some(&self.stamp), found) && !comparison.reads_all,
         };
-        for entry in entries.flatten() {
-            let (Ok(name), Ok(found)) = (entry.file_name().into_string(), entry.metadata()) else {
-                continue;
-            };
-            if found.is_dir() {
-                remaining.push((format!("{prefix}{name}/"), entry.path()));
-            } else if found.is_file() || found.is_symlink() {
-                files.push((format!("{prefix}{name}"), found));
+        if !is_known {
+            match found.filter(|_| self.is_intact(dir, name, found)) {
+                Some(found) => (self.stamp, self.changed) = (*found, None),
+                None => self.changed = Some(self.judge(dir, name, found, comparison.period)),
             }
         }
-    }
-    Ok(files)
-}
-
-fn checksum(path: &Path, found: &Metadata) -> io::Result<u32> {
-    if found.is_symlink() {
-        return Ok(crc32fast::hash(fs::read_link(path)?.as_os_str().as_bytes()));
-    }
-    // The pipeline can replace the file with a link or a pipe.
-    let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
-    let capacity = usize::try_from(found.len()).map_or(READ_BYTES, |size| size.clamp(1, READ_BYTES));
-    let mut reader = BufReader::with_capacity(capacity, file).take(found.len());
-    let mut hasher = crc32fast::Hasher::new();
-    loop {
-        let bytes = reader.fill_buf()?;
-        if bytes.is_empty() {
-            return Ok(hasher.finalize());
+        if let (Some(changed), Some(stage)) = (&mut self.changed, comparison.ready)
+            && changed.is_doubtful
+            && !changed.ready.contains(&stage)
+        {
+            changed.ready.insert(0, stage);
+            changed.ready.truncate(MAX_READY_STAGES);
         }
-        hasher.update(bytes);
-        let length = bytes.len();
-        reader.consume(length);
+    }
+
+    fn judge(&self, dir: &Path, name: &str, found: Option<&Stamp>, period: Period) -> Changed {
+        let change = match found.filter(|found| found.has_permissions_of(&self.stamp)) {
+            None => Change::Missing,
+            Some(found) if *found == self.stamp => Change::Corrupt,
+            Some(found) if has_only_zeros(dir, name, found) => Change::Blank,
+            Some(found) if found.size < self.stamp.size => Change::Shorter,
+            Some(_) => Change::Rewritten,
+        };
+        // The first content of a file that the program has changed is no repair.
+        let is_own = self.changed.as_ref().is_some_and(|it| !it.is_damage);
+        let is_code = self.stamp.is_code(name);
+        Changed {
+            stamp: found.copied(),
+            is_damage: !is_own && is_damage(change, is_code, period),
+            is_doubtful: is_doubtful(change, is_code),
+            ready: Vec::new(),
+        }
+    }
+
+    fn is_intact(&self, dir: &Path, name: &str, found: Option<&Stamp>) -> bool {
+        found.is_some_and(|found| {
+            let is_similar = found.size == self.stamp.size && found.has_permissions_of(&self.stamp);
+            is_similar && checksum(dir, name, found) == Some(self.crc)
+        })
     }
 }

@@ -1,81 +1,59 @@
-//! Decides whether a changed file is damaged, or was changed by the program that runs in its directory. Pure.
+//! Decides whether a changed file is damaged, or may have been changed by the program in its directory. Pure.
 
-use serde::{Deserialize, Serialize};
+use mosec_types::StageKey;
 
-/// After this many failed starts in a row, changes that the program may have made count as damage too.
-const RESET_AFTER: u32 = 3;
+/// The attempt of a replica to start a process.
+#[derive(Debug, Clone, Copy)]
+pub struct Start {
+    pub stage: StageKey,
+    /// The number of its failed starts in a row.
+    pub failed_starts: u32,
+}
+
+impl Start {
+    /// Returns whether this start takes the costly measures against damage.
+    ///
+    /// The third start is the last one of a new revision. Most starts that still fail have other reasons, so the measures
+    /// become rare: 128 starts take about an hour.
+    pub fn suspects_damage(self) -> bool {
+        matches!(self.failed_starts, 2 | 8 | 32)
+            || (self.failed_starts > 0 && self.failed_starts.is_multiple_of(128))
+    }
+}
 
 /// How a file differs from the one that was unpacked or installed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
+    /// It does not exist, or has lost a permission.
     Missing,
-    Emptied,
+    /// It is empty, or has only zeros.
+    Blank,
     Shorter,
     Rewritten,
     /// Only the content differs. A write would also have changed the modification time.
     Corrupt,
 }
 
-/// The evidence that a program changes a file itself.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) enum Claim {
-    /// The file has changed while the program ran.
-    Likely,
-    /// The program has become ready with the changed file.
-    Proven,
+/// The use of a directory since its files were last compared.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Period {
+    Idle,
+    Starting,
+    Serving,
 }
 
-/// The kind of a file.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Kind {
-    pub(super) is_code: bool,
-    pub(super) claim: Option<Claim>,
-}
-
-/// The use of a directory at the time of a check.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Situation {
-    /// Whether no process has run since the program's changes were last recorded.
-    pub(super) was_idle: bool,
-    pub(super) has_processes: bool,
-    pub(super) suspicion: Suspicion,
-}
-
-/// The reason for a closer look.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Suspicion {
-    #[default]
-    None,
-    FailedStart,
-    RepeatedFailures,
-}
-
-impl Suspicion {
-    pub(super) fn after(failed_starts: u32) -> Self {
-        match failed_starts {
-            0 => Self::None,
-            1..RESET_AFTER => Self::FailedStart,
-            _ => Self::RepeatedFailures,
-        }
+/// Returns whether the first change of a file cannot be the work of a program.
+pub(super) fn is_damage(change: Change, is_code: bool, period: Period) -> bool {
+    match (change, period) {
+        (Change::Corrupt, _) | (_, Period::Idle) => true,
+        (Change::Blank, Period::Serving) => is_code,
+        _ => false,
     }
 }
 
-pub(super) fn is_damage(kind: Kind, change: Change, situation: Situation) -> bool {
-    let has_failed = situation.suspicion >= Suspicion::FailedStart;
-    let is_alone = !situation.has_processes;
-    let is_last_resort = situation.suspicion == Suspicion::RepeatedFailures && is_alone;
-    match change {
-        // This may be a database, and the starts may fail for another reason.
-        Change::Rewritten if kind.claim == Some(Claim::Proven) && !kind.is_code => false,
-        _ if is_last_resort => true,
-        _ if kind.claim.is_some() => false,
-        _ if kind.is_code || situation.was_idle => true,
-        Change::Missing | Change::Corrupt => true,
-        // A process that rewrites a file empties it first.
-        Change::Emptied => has_failed || is_alone,
-        Change::Shorter => has_failed,
-        Change::Rewritten => false,
-    }
+/// Returns whether a change that may be the program's is worth a trial without it. Rewritten data may be a database.
+pub(super) fn is_doubtful(change: Change, is_code: bool) -> bool {
+    is_code || change != Change::Rewritten
 }
 
 #[cfg(test)]
@@ -84,41 +62,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_keeps_its_changes_as_long_as_it_starts() {
-        const ALL: [Change; 5] = [Missing, Emptied, Shorter, Rewritten, Corrupt];
-        // The file, the directory, the number of failed starts, and the changes that count as damage.
-        for (file, dir, failed_starts, expected) in [
-            ("code", "running", 0, &ALL[..]),
-            ("data", "idle", 0, &ALL),
-            ("data", "running", 0, &[Missing, Corrupt]),
-            ("data", "killed", 0, &[Missing, Emptied, Corrupt]),
-            ("data", "running", 3, &[Missing, Emptied, Shorter, Corrupt]),
-            ("data", "killed", 3, &ALL),
-            ("changed data", "idle", 2, &[]),
-            ("changed data", "idle", 3, &ALL),
-            ("own data", "idle", 2, &[]),
-            ("own data", "idle", 3, &[Missing, Emptied, Shorter, Corrupt]),
-            ("own data", "running", 3, &[]),
-            ("own code", "idle", 2, &[]),
-            ("own code", "idle", 3, &ALL),
+    fn only_changes_that_no_program_makes_are_damage() {
+        const ALL: [Change; 5] = [Missing, Blank, Shorter, Rewritten, Corrupt];
+        for (is_code, period, expected) in [
+            (true, Period::Idle, &ALL[..]),
+            (false, Period::Idle, &ALL),
+            (true, Period::Starting, &[Corrupt]),
+            (false, Period::Starting, &[Corrupt]),
+            (true, Period::Serving, &[Blank, Corrupt]),
+            (false, Period::Serving, &[Corrupt]),
         ] {
-            let kind = Kind {
-                is_code: file.ends_with("code"),
-                claim: match file.split_once(' ') {
-                    Some(("own", _)) => Some(Claim::Proven),
-                    Some(_) => Some(Claim::Likely),
-                    None => None,
-                },
-            };
-            let situation = Situation {
-                was_idle: dir == "idle",
-                has_processes: dir == "running",
-                suspicion: Suspicion::after(failed_starts),
-            };
-            let found = ALL
-                .into_iter()
-                .filter(|&change| is_damage(kind, change, situation));
-            assert_eq!(Vec::from_iter(found), expected, "{file}, {dir}, {failed_starts}");
+            let found = ALL.into_iter().filter(|&it| is_damage(it, is_code, period));
+            assert_eq!(Vec::from_iter(found), expected, "{is_code}, {period:?}");
         }
     }
 }
