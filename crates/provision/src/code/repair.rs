@@ -40,7 +40,9 @@ impl CodeStore {
         let Some(start) = self.2 else { return Ok(provided) };
         let _turn = dir.repair.lock().await;
         let (finding, mut trial) = (dir.check(start).await, None);
-        if finding != Finding::Intact {
+        if let Finding::Changed(name) = &finding {
+            provided.warning = Some(describe_change(&dir, name));
+        } else if finding != Finding::Intact {
             match self.restore_bundle(id, &dir, start, &finding).await {
                 Ok(restored) => {
                     let damaged = restored.damaged.clone().map(Finding::Damaged);
@@ -67,7 +69,9 @@ impl CodeStore {
         finding: &Finding,
     ) -> Result<Restored, CodeError> {
         let limit = match (start.failed_starts, finding) {
-            (0, _) | (..=2, Finding::Doubtful(_) | Finding::Unknown) => OPTIONAL_FETCH_TIME,
+            (0, _) | (..=2, Finding::Doubtful(_) | Finding::Unknown | Finding::Shortened(_)) => {
+                OPTIONAL_FETCH_TIME
+            }
             _ => Duration::MAX,
         };
         let create = |dir: &Path| tempfile::tempdir_in(durable::parent(dir));
@@ -89,7 +93,10 @@ impl CodeStore {
         let mut provided = Provided::new(current, dir.path(), pin);
         let Some(start) = self.2 else { return Ok(provided) };
         let (finding, mut trial) = (dir.check(start).await, None);
-        if finding != Finding::Intact {
+        // Only another installation could show whether a file was cut off.
+        if let Finding::Changed(name) | Finding::Shortened(name) = &finding {
+            provided.warning = Some(describe_change(&dir, name));
+        } else if finding != Finding::Intact {
             let replacement = self.replace_environment(&next, recipe, &finding);
             match dir.unless_paused(replacement).await {
                 Ok((pin, new_trial)) => {
@@ -140,7 +147,7 @@ impl Provided {
 
 fn describe_repair(dir: &CheckedDir, finding: &Finding, action: &str) -> Option<String> {
     let text = match finding {
-        Finding::Intact => return None,
+        Finding::Intact | Finding::Changed(_) | Finding::Shortened(_) => return None,
         Finding::Damaged(name) => format!("{action}, because {name:?} was damaged on this node"),
         Finding::Doubtful(name) => {
             format!("{action} for a trial, because starts fail and {name:?} has changed")
@@ -149,6 +156,13 @@ fn describe_repair(dir: &CheckedDir, finding: &Finding, action: &str) -> Option<
     };
     tracing::warn!(path = %dir.path().display(), "{text}");
     Some(text)
+}
+
+fn describe_change(dir: &CheckedDir, name: &str) -> String {
+    format!(
+        "{name:?} has changed on this node, and stays so: if the program has not changed it, stop the agent and remove {:?}",
+        dir.path()
+    )
 }
 
 fn describe_failure(dir: &CheckedDir, finding: &Finding, error: &CodeError) -> Option<String> {

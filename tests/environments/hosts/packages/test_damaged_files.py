@@ -243,9 +243,20 @@ def test_damaged_code_is_fetched_again_and_the_changes_of_the_program_stay(node)
     node.kill_worker()
     node.expect(state, expected)
 
-    # Only the failed start shows that the program has not shortened this file.
-    node.restart(lambda: (root / "table.txt").write_text("0"), is_killed=True)
+    # The worker starts with this file, but it has only lost its end.
+    node.restart(lambda: os.truncate(root / "labels.txt", 3), is_killed=True)
     node.expect(state, expected)
+
+    # Only failed starts show that the program has not removed this file.
+    node.restart((root / "table.txt").unlink, is_killed=True)
+    node.expect(state, expected)
+
+    node.ask("open('labels.txt', 'w').write('own')")
+    node.restart(lambda: None, is_killed=True)
+    node.expect("open('labels.txt').read()", "own")
+    node.ask("os.remove('labels.txt')")
+    node.kill_worker()
+    node.wait_until(lambda: '"labels.txt" has changed on this node' in node.mosectl("logs", "app"), "a message")
 
 
 @pytest.mark.long

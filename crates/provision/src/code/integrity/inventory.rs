@@ -35,6 +35,8 @@ struct Changed {
     stamp: Option<Stamp>,
     is_damage: bool,
     is_doubtful: bool,
+    /// Whether it was first found shorter after a crash. It is damaged if it has only lost its end.
+    may_be_cut: bool,
     /// The stages that have become ready with this state. Others may still fail because of it.
     ready: Vec<StageKey>,
 }
@@ -122,6 +124,28 @@ impl Inventory {
         self.select(|it| !it.is_damage && it.is_doubtful && !it.ready.contains(&stage))
     }
 
+    /// Returns the files that only their originals can prove damaged.
+    pub(super) fn possibly_cut(&self) -> Vec<String> {
+        self.select(|changed| changed.may_be_cut)
+    }
+
+    /// Returns the doubtful files with which no process has become ready yet.
+    pub(super) fn newly_doubtful(&self) -> Vec<String> {
+        self.select(|changed| changed.is_doubtful && changed.ready.is_empty())
+    }
+
+    /// Decides for each of [`Self::possibly_cut`] whether it is the beginning of its file in `originals`.
+    pub(super) fn find_cut(&mut self, dir: &Path, originals: &Path) {
+        for (name, entry) in &mut self.0 {
+            if let Some(changed) = entry.changed.as_mut().filter(|it| it.may_be_cut) {
+                changed.may_be_cut = false;
+                changed.is_damage = changed
+                    .stamp
+                    .is_some_and(|it| is_beginning(dir, name, &it, originals));
+            }
+        }
+    }
+
     fn select(&self, is_wanted: impl Fn(&Changed) -> bool) -> Vec<String> {
         let entries = self.0.iter();
         let wanted = entries.filter(|(_, entry)| entry.changed.as_ref().is_some_and(&is_wanted));
@@ -139,6 +163,10 @@ impl Inventory {
     }
 }
 
+fn is_beginning(dir: &Path, name: &str, found: &Stamp, originals: &Path) -> bool {
+    checksum(dir, name, found) == checksum(originals, name, found)
+}
+
 impl Entry {
     /// Returns whether the file is data that has other content than at first, and not only less.
     pub(super) fn may_be_own_data(&self, dir: &Path, name: &str, original: &Path) -> bool {
@@ -146,9 +174,7 @@ impl Entry {
             return false;
         };
         let is_shorter = (1..self.stamp.size).contains(&found.size);
-        is_shorter
-            && !self.stamp.is_code(name)
-            && checksum(dir, name, &found) != checksum(original, name, &found)
+        is_shorter && !self.stamp.is_code(name) && !is_beginning(dir, name, &found, original)
     }
 
     fn compare(&mut self, dir: &Path, name: &str, found: Option<&Stamp>, comparison: Comparison) {
@@ -186,6 +212,7 @@ impl Entry {
             stamp: found.copied(),
             is_damage: !is_own && is_damage(change, is_code, period),
             is_doubtful: is_doubtful(change, is_code),
+            may_be_cut: !is_own && change == Change::Shorter && period == Period::Crashed,
             ready: Vec::new(),
         }
     }

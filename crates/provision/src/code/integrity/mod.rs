@@ -115,6 +115,10 @@ pub(super) enum Finding {
     Doubtful(String),
     /// Starts fail, and there is no inventory.
     Unknown,
+    /// A file has become shorter before or after a crash of the agent. Has its name.
+    Shortened(String),
+    /// A file has changed, and stays so. Has its name.
+    Changed(String),
 }
 
 impl CheckedDir {
@@ -171,14 +175,23 @@ impl CheckedDir {
         let doubtful = doubtful
             .filter(|_| start.suspects_damage())
             .map(Finding::Doubtful);
-        Ok(damaged.or(doubtful).unwrap_or(Finding::Intact))
+        let shortened = inventory.possibly_cut().pop().map(Finding::Shortened);
+        let changed = inventory.newly_doubtful().pop().map(Finding::Changed);
+        Ok(damaged
+            .or(doubtful)
+            .or(shortened)
+            .or(changed)
+            .unwrap_or(Finding::Intact))
     }
 
     fn period(&self) -> Period {
-        if self.state.lock().starting > 0 {
+        let state = self.state.lock();
+        if state.starting > 0 {
             Period::Starting
         } else if self.idle_marker.exists() {
             Period::Idle
+        } else if state.processes == 0 {
+            Period::Crashed
         } else {
             Period::Serving
         }

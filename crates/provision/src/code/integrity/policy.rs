@@ -40,13 +40,15 @@ pub(super) enum Period {
     Idle,
     Starting,
     Serving,
+    /// The agent has ended without a record, so its processes were serving for only a part of the time.
+    Crashed,
 }
 
 /// Returns whether the first change of a file cannot be the work of a program.
 pub(super) fn is_damage(change: Change, is_code: bool, period: Period) -> bool {
     match (change, period) {
         (Change::Corrupt, _) | (_, Period::Idle) => true,
-        (Change::Blank, Period::Serving) => is_code,
+        (Change::Blank, Period::Serving | Period::Crashed) => is_code,
         _ => false,
     }
 }

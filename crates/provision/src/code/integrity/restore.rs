@@ -53,6 +53,7 @@ impl CheckedDir {
             ready: None,
         };
         inventory.compare(&self.path, comparison)?;
+        inventory.find_cut(&self.path, &fresh);
         // A full disk must end the repair before it moves a file.
         inventory.save(&self.marker)?;
         let (damaged, mut doubtful) = (inventory.damaged(), inventory.doubtful(start.stage));
