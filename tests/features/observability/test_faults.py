@@ -178,6 +178,8 @@ def test_panels_about_faults_have_the_true_values(scene: Scene) -> None:
     alerts = [len(firing(scene.prometheus, at)) for at in (scene.at - 1, scene.at)]
     assert shown("overview", "Firing alerts") == {"": sum(alerts) / 2}
     assert shown("overview", "Clocks") == {"agent-4": pytest.approx(5 * 3600, abs=2)}
+    assert shown("node", "Clock") == {"": pytest.approx(5 * 3600, abs=2)}
+    assert 0.5 < shown("pipeline", "Workers failing", 30)[""] <= 1
     assert shown("overview", "Disks")["agent-3 data"] == pytest.approx(63 / 64, abs=0.01)
     for name in ("pipeline", "node"):
         workers = shown(name, "Failing, hung and restarted workers", 30)

@@ -130,7 +130,9 @@ def test_a_pipeline_stops_starts_and_grows(cluster: Cluster) -> None:
 
     may_start.unlink()
     sent, responses = time.time(), send(cluster, 6)
-    comparison.wait_for("pipeline", {"Activity": activity("starting"), "Not ready": figure(1)})
+    comparison.wait_for("pipeline", {"Activity": activity("starting")})
+    for board in ("overview", "pipeline", "node"):
+        comparison.wait_for(board, {"Not ready": figure(1)})
     may_start.touch()
     cluster.wait_until(lambda: len(workers()) == 3, "all replicas")
     # Six requests fill three replicas, and each should be only 70 % full.
@@ -192,7 +194,7 @@ def test_a_link_is_slow_and_loses_packets(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("cluster", [3], indirect=True)
-def test_a_member_falls_behind(cluster: Cluster) -> None:
+def test_members_fall_behind_and_fail(cluster: Cluster) -> None:
     changes = 60
     cluster.start(agents=0, gateways=0)
     comparison = compare(cluster, "member")
@@ -218,3 +220,7 @@ def test_a_member_falls_behind(cluster: Cluster) -> None:
         comparison.wait_for("control-plane", truths)
     finally:
         stopped.send_signal(signal.SIGCONT)
+    cluster.kill("member-2")
+    cluster.kill("member-3")
+    comparison.wait_for("control-plane", {"Members without a leader": {"control-1": Near(1)}})
+    comparison.wait_for("overview", {"Leader": figure(0)})
