@@ -125,6 +125,11 @@ ALERTS = table(
 )
 
 # Causes come before their effects.
+# With a short timeout, an overloaded queue stays short.
+EXPIRED = (
+    'sum by (pipeline) (rate(mosec_agent_requests_total{pipeline=~"$pipeline",result="expired"}[$__rate_interval]) or'
+    f" rate(mosec_dispatch_expired_total{PIPELINE}[$__rate_interval]))"
+)
 PIPELINE_STATES = [
     State("unavailable", CRITICAL, f"mosec_control_plane_pipeline_available{PIPELINE} == 0"),
     State("jobs unavailable", CRITICAL, f"mosec_control_plane_pipeline_jobs_available{PIPELINE} == 0"),
@@ -136,6 +141,7 @@ PIPELINE_STATES = [
     ),
     State("replica hung", WARNING, f"increase(mosec_agent_hung_workers_total{PIPELINE}[10m]) > 0"),
     State("replica failing", WARNING, f"{measures.failing_replicas(PIPELINE)} > 0"),
+    State("cannot keep up", WARNING, f"{EXPIRED} > 0.05 * ({rate(measures.REQUESTS, 'pipeline', PIPELINE)} > 0)"),
     State("requests fail", WARNING, f"{failed_share()} > 0.01"),
     State(
         "replicas missing",

@@ -717,6 +717,25 @@ tests:
       - expr: ALERTS{alertname="MosecRequestsRejected", alertstate="firing"}
         eval_time: 20m
         exp_samples: []
+  - name: most requests of one pipeline expire in its queues, and one in a hundred of another
+    interval: 1m
+    input_series:
+      - series: mosec_dispatch_expired_total{job="mosec-gateway", instance="gateway-1", pipeline="ocr", stage="detect"}
+        values: 0+15x30
+      - series: mosec_agent_requests_total{job="mosec-agent", instance="agent-1", pipeline="ocr", stage="detect", result="expired"}
+        values: 0+15x30
+      - series: mosec_gateway_requests_total{job="mosec-gateway", instance="gateway-1", pipeline="ocr", revision="1", route="/inference", code="408"}
+        values: 0+40x30
+      - series: mosec_dispatch_expired_total{job="mosec-gateway", instance="gateway-1", pipeline="chat", stage="model"}
+        values: 0+6x30
+      - series: mosec_gateway_requests_total{job="mosec-gateway", instance="gateway-1", pipeline="chat", revision="2", route="/chat", code="200"}
+        values: 0+600x30
+    promql_expr_test:
+      - expr: ALERTS{alertname="MosecRequestsExpire", alertstate="firing"}
+        eval_time: 20m
+        exp_samples:
+          - labels: 'ALERTS{alertname="MosecRequestsExpire", alertstate="firing", severity="warning", pipeline="ocr", stage="detect"}'
+            value: 1
   - name: an engine has 62 of 64 requests
     interval: 1m
     input_series:

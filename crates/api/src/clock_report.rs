@@ -1,4 +1,4 @@
-//! Tells the cluster the clock of a process whose certificate is out of date, so that the status names the cause (ADR 101).
+//! Reports the clock of a process whose certificate is out of date, so that the status names the cause (ADR 101).
 //!
 //! With a wrong clock, the certificates of the members seem to be out of date too, so their dates are ignored. The report
 //! has no secret, and the response is not used.

@@ -36,12 +36,16 @@ pub(super) fn no_store(format: ErrorFormat) -> HttpResponse {
     )
 }
 
-pub(super) fn of_store(shared: &Shared, error: &Error, format: ErrorFormat) -> HttpResponse {
-    let (status, code) = match error {
+pub(super) fn status_and_code(error: &Error) -> (StatusCode, &'static str) {
+    match error {
         Error::KeyReused => (StatusCode::UNPROCESSABLE_ENTITY, "idempotency_key_reused"),
         Error::Quota { .. } => (StatusCode::TOO_MANY_REQUESTS, "job_store_full"),
         _ => (StatusCode::SERVICE_UNAVAILABLE, "job_store_unavailable"),
-    };
+    }
+}
+
+pub(super) fn of_store(shared: &Shared, error: &Error, format: ErrorFormat) -> HttpResponse {
+    let (status, code) = status_and_code(error);
     let mut response = respond(status, code, error.to_string(), format);
     if status.is_server_error() {
         log(shared, error);

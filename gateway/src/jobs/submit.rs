@@ -67,8 +67,9 @@ async fn receive(
         };
         if let Err(error) = async { store.get().await?.upload_request(&job, bytes).await }.await {
             request.discard_body().await;
-            return Ok(failure::of_store(
+            return Ok(refused(
                 shared,
+                route,
                 &error,
                 ErrorFormat::of(route, &request.head.headers),
             ));
@@ -88,6 +89,7 @@ async fn store(
     let Inbound { head, sender, .. } = request;
     let format = ErrorFormat::of(route, &head.headers);
     let Some(store) = &shared.job_store else {
+        route.metrics.count_rejection_named("job_store_unavailable");
         return failure::no_store(format);
     };
     let webhook = match webhooks::allowed_url(shared, &head.headers) {
@@ -129,8 +131,14 @@ async fn store(
             counter.inc_by(submitted.is_new.into());
             accepted(&submitted.job)
         }
-        Err(error) => failure::of_store(shared, &error, format),
+        Err(error) => refused(shared, route, &error, format),
     }
+}
+
+fn refused(shared: &Shared, route: &Route, error: &mosec_jobs::Error, format: ErrorFormat) -> HttpResponse {
+    let (_, code) = failure::status_and_code(error);
+    route.metrics.count_rejection_named(code);
+    failure::of_store(shared, error, format)
 }
 
 fn accepted(job: &Job) -> HttpResponse {

@@ -54,6 +54,14 @@ def test_a_job_counts_once_however_often_it_is_attempted(cluster: Cluster) -> No
     assert re.findall(r'^mosec_gateway_requests_total{code="500".*} (\d+)', page, re.M) == ["1"]
 
 
+def test_a_job_that_is_not_stored_counts_as_rejected(cluster: Cluster) -> None:
+    headers = {"prefer": "respond-async", "idempotency-key": "k"}
+    bodies = [json.dumps({"id": number, "seconds": 0}).encode() for number in (0, 1)]
+    assert [fetch(f"{cluster.url}/work", body, headers).status for body in bodies] == [202, 422]
+    page = fetch_text(f"{cluster.url}/metrics")
+    assert 'mosec_gateway_rejected_total{pipeline="work",reason="idempotency_key_reused"} 1' in page
+
+
 def test_failed_attempts_revert_a_rollout_although_their_jobs_succeed(cluster: Cluster) -> None:
     rollout = {"canary": {"weight": "50%"}, "thresholds": {"max_error_rate": "50%", "min_requests": 5}}
     cluster.deploy(manifest(cluster, "Broken") | {"rollout": rollout})

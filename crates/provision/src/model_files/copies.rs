@@ -79,10 +79,13 @@ impl Copies {
         let dir = self.cache.path(name);
         let (cache, expected, entry) = (self.cache.clone(), originals.clone(), name.to_owned());
         disk::run(&dir, move |dir| {
-            match cache.is_complete(&entry) && !expected.are_in(dir) {
-                true => cache.remove_if_unused(&entry),
-                false => Ok(()),
+            if cache.is_complete(&entry) && !expected.are_in(dir) {
+                cache.remove_if_unused(&entry)?;
+                if !cache.is_complete(&entry) {
+                    tracing::warn!(path = %dir.display(), "restoring model files that have changed or are damaged");
+                }
             }
+            Ok(())
         })
         .await?;
         // The thread stops if the caller has been cancelled.

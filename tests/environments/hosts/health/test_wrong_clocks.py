@@ -73,7 +73,10 @@ def test_of_two_agents_with_one_name_the_second_exits_whatever_its_clock(offset:
 def test_a_process_that_its_clock_locks_out_is_named() -> None:
     with Cluster() as cluster:
         cluster.start(agents=2)
-        clocks = {"agent-1": Clock(cluster.directory / "a", "+400d"), "gateway-1": Clock(cluster.directory / "g", "-5y")}
+        clocks = {
+            "agent-1": Clock(cluster.directory / "a", "+400d"),
+            "gateway-1": Clock(cluster.directory / "g", "-5y"),
+        }
         for name in clocks:
             cluster.stop(name)
         cluster.start_agent(1, env=clocks["agent-1"].env)

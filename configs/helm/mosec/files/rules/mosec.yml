@@ -488,7 +488,7 @@ groups:
             queue is full: `mosectl scale {{ $labels.pipeline }} {{ $labels.stage }}=N`.
       - alert: MosecRequestsRejected
         expr: |
-          sum by (pipeline, reason) (rate(mosec_gateway_rejected_total{reason=~"queue_full|no_replica|body_memory"}[5m]))
+          sum by (pipeline, reason) (rate(mosec_gateway_rejected_total{reason=~"queue_full|no_replica|body_memory|job_store_.+"}[5m]))
             > on (pipeline) group_left 0.01 * sum by (pipeline) (rate(mosec_gateway_requests_total[5m]))
         for: 5m
         labels: {severity: warning}
@@ -499,7 +499,23 @@ groups:
             requests.
           action: >-
             For queue_full, add replicas. For no_replica, run `mosectl describe {{ $labels.pipeline }}`. For body_memory, add gateways or send
-            smaller requests.
+            smaller requests. For the job store, see `mosectl status`.
+      # With a short timeout, an overloaded queue stays short.
+      - alert: MosecRequestsExpire
+        expr: |
+          sum by (pipeline, stage) (
+            rate(mosec_agent_requests_total{result="expired"}[5m]) or rate(mosec_dispatch_expired_total[5m])
+          ) > on (pipeline) group_left 0.05 * (sum by (pipeline) (rate(mosec_gateway_requests_total[5m])) > 0)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Stage {{ $labels.pipeline }}/{{ $labels.stage }} cannot keep up
+          description: >-
+            {{ $value | printf "%.1f" }} requests per second expire while they wait for stage {{ $labels.stage }} of {{ $labels.pipeline }}, more
+            than 5 % of all requests.
+          action: >-
+            Run `mosectl status` to see what limits the stage. If its replicas are busy, add more with `mosectl scale {{ $labels.pipeline }}
+            {{ $labels.stage }}=N`.
       # Engines, generators and steps have one credit for each concurrent request. Other stages complete batches.
       - alert: MosecConcurrencyNearLimit
         expr: |
