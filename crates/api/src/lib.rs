@@ -7,7 +7,6 @@ pub mod call;
 mod calls;
 mod checksum;
 mod client;
-mod clock_report;
 mod constants;
 mod convert;
 pub mod endpoint;

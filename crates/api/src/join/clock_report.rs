@@ -17,14 +17,14 @@ use crate::generated::proto::control_plane_client::ControlPlaneClient;
 /// Time between reports, and the time limit of each.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-pub(crate) async fn keep_reporting_clock(members: &[String], identity: &Identity) -> Infallible {
+pub(super) async fn keep_reporting_clock(members: &[String], identity: &Identity) -> Infallible {
     loop {
         sleep(INTERVAL).await;
         report_clock(members, identity).await;
     }
 }
 
-pub(crate) async fn report_clock(members: &[String], identity: &Identity) {
+pub(super) async fn report_clock(members: &[String], identity: &Identity) {
     let authorities = identity.authorities().fingerprints();
     let reports = members.iter().flat_map(|member| {
         authorities

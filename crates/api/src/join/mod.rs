@@ -1,6 +1,8 @@
 //! Joins a cluster: exchanges a join token for a certificate when a process starts for the first time, or
 //! returns with a certificate that is out of date (ADR 105).
 
+mod clock_report;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -13,8 +15,8 @@ use mosec_types::text::with_causes;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Request, Status};
 
+use self::clock_report::{keep_reporting_clock, report_clock};
 use crate::client::{is_revoked, with_cause};
-use crate::clock_report::{keep_reporting_clock, report_clock};
 use crate::endpoint::{EndpointError, joining_channel};
 use crate::generated::proto;
 use crate::generated::proto::control_plane_client::ControlPlaneClient;
