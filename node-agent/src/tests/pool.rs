@@ -373,11 +373,16 @@ async fn requests_wait_while_shared_memory_is_full() {
     let (node, pool, worker, upstream) = pool_with_worker();
     fill_worker(&upstream, &pool);
     let batch = || vec![Bytes::from(vec![0; 1 << 10]); MAX_BATCH_SIZE];
-    let _outcomes = [(); 4].map(|()| upstream.send_bytes(&pool, 0, batch()));
+    let outcomes = [(); 4].map(|()| upstream.send_bytes(&pool, 0, batch()));
     let used: Vec<_> = std::iter::from_fn(|| node.arena().alloc(1).ok()).collect();
     finish_running(&worker);
     let one = (FailureCause::Rejected, MAX_BATCH_SIZE);
-    assert_eq!(upstream.returned(), [one; DEPTH], "one for each attempt");
+    // A pause of this thread makes the second running batch slow, and the first end then causes no attempt.
+    let returned = upstream.returned();
+    assert!(
+        returned == [one; DEPTH] || returned == [one],
+        "one for each attempt: {returned:?}"
+    );
     assert!(worker.next_batch().is_none());
     drop(used);
     let watched = worker.worker.watch_batches(&pool);
@@ -386,10 +391,12 @@ async fn requests_wait_while_shared_memory_is_full() {
             .await
             .is_err()
     );
-    for _ in 0..2 {
-        assert_eq!(worker.next_batch().unwrap().items.len(), MAX_BATCH_SIZE);
+    for _ in returned.len()..outcomes.len() {
+        let batch = worker.next_batch().unwrap();
+        assert_eq!(batch.items.len(), MAX_BATCH_SIZE);
+        worker.respond_to_all(&batch, "");
     }
-    assert_eq!(upstream.returned().len(), DEPTH);
+    assert_eq!(upstream.returned(), returned);
 }
 
 #[tokio::test]
