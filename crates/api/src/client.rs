@@ -241,7 +241,7 @@ impl ControlClient {
             let pause = members.record_failure(leader);
             if Instant::now() + pause >= deadline {
                 let has_response = last_error.is_some();
-                let reasons: Vec<_> = [last_error, self.identity_problem().or(last_failure)]
+                let reasons: Vec<_> = [self.identity_problem(), last_error, last_failure]
                     .into_iter()
                     .flatten()
                     .collect();

@@ -70,7 +70,7 @@ pub(crate) async fn supervise(replica: Replica, templates: Arc<Templates>, shutd
         // Only a request breaks a process, so a pause would prevent no loop. It would let one client delay all others.
         let pause = if end.is_broken {
             Duration::ZERO
-        } else if next_start.suspects_damage() {
+        } else if replica.agent.code.is_some() && next_start.suspects_damage() {
             // If another cause ended during the pause, a trial without the program's own changes would pass for a repair.
             backoff.next_pause(None).min(FIRST_PAUSE)
         } else {
