@@ -34,11 +34,11 @@ pub(crate) async fn list(
     _: &proto::ListTokensRequest,
 ) -> Result<proto::ListTokensResponse, Failure> {
     let (model, now) = (api.read().await?, now_unix_ms());
-    let tokens = model.tokens.list().into_iter();
-    let tokens = tokens
-        .filter(|token| !token.has_long_expired(now))
-        .map(|token| to_message(token, now))
-        .collect();
+    let mut tokens = model.tokens.list();
+    // A new token ends the listing of old ones. They stay stored, because its time may be wrong.
+    let last_created = tokens.iter().map(|token| token.created.at_unix_ms).max();
+    tokens.retain(|token| !token.has_long_expired(now.min(last_created.unwrap_or(0))));
+    let tokens = tokens.into_iter().map(|token| to_message(token, now)).collect();
     Ok(proto::ListTokensResponse { tokens })
 }
 
