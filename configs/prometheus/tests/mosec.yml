@@ -732,6 +732,9 @@ tests:
         values: 0+600x30
     promql_expr_test:
       - expr: ALERTS{alertname="MosecRequestsExpire", alertstate="firing"}
+        eval_time: 40m
+        exp_samples: []
+      - expr: ALERTS{alertname="MosecRequestsExpire", alertstate="firing"}
         eval_time: 20m
         exp_samples:
           - labels: 'ALERTS{alertname="MosecRequestsExpire", alertstate="firing", severity="warning", pipeline="ocr", stage="detect"}'
