@@ -25,8 +25,13 @@ def test_each_kind_of_process_is_named_and_a_wrong_leader_is_not_the_measure() -
         assert "warning: the clock of node agent-1 is 70 days ahead of" in text
         assert "warning: the clock of gateway gateway-1 is 3 hours behind" in text
         assert wait_for_metric(cluster, "warning", kind="clock", role="gateway", name="gateway-1") == 1
-        offset = wait_for_metric(cluster, "clock_offset_seconds", role="gateway", name="gateway-1")
-        assert offset == pytest.approx(-3 * 3600, abs=10)
+
+        def has_offset() -> bool:
+            offset = wait_for_metric(cluster, "clock_offset_seconds", role="gateway", name="gateway-1")
+            return offset == pytest.approx(-3 * 3600, abs=10)
+
+        # The metrics may be from a time when the right clocks had not reported yet.
+        cluster.wait_until(has_offset, "the offset of the gateway")
         wait_for_warnings(cluster, *wrong, "clock client mosectl", env=false_clock(cluster, "+1h"))
 
 
