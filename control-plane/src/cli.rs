@@ -13,7 +13,7 @@ use mosec_api::{IdentitySource, JoinTarget, load_or_join, parse_address};
 use mosec_os::port::Port;
 use mosec_scheduler::reports::lease::LeaseTiming;
 use mosec_scheduler::state::Formats;
-use mosec_telemetry::{Admin, MetricsRegistry, Program, stop_on_signal};
+use mosec_telemetry::{Admin, MetricsRegistry, NoRestart, Program, stop_on_signal};
 use mosec_tls::keyring::Keyring;
 use mosec_tls::{Identity, PeerIdentity, Role, parse_lifetime};
 use mosec_types::NodeId;
@@ -276,6 +276,7 @@ async fn serve(
     match result {
         // This is no failure, after which a service manager would start the member again.
         Err(removed @ crate::RunError::Removed(_)) => tracing::warn!("{removed}"),
+        Err(copy @ crate::RunError::Copy { .. }) => return Err(copy).context(NoRestart),
         result => result?,
     }
     Ok(())

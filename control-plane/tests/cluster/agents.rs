@@ -258,7 +258,7 @@ async fn an_agent_keeps_its_node_until_it_stops() {
     crate::harness::wait_for("a heartbeat", last_contact).await;
     let copy = Agent::start(&client, "a", 2);
     let result = tokio::time::timeout(TIMEOUT, copy.task).await.unwrap().unwrap();
-    assert!(matches!(result, Err(HeartbeatError::Replaced(_))), "{result:?}");
+    assert!(matches!(result, Err(HeartbeatError::Copy(_))), "{result:?}");
     older.stop().await;
     let newer = Agent::start(&client, "a", 2);
     watch

@@ -125,6 +125,9 @@ impl Preparations {
 pub enum HeartbeatError {
     #[error("another agent runs as node {0}: give each agent its own name")]
     Replaced(NodeId),
+    /// The other agent has sent a heartbeat since this one asked to register.
+    #[error("another agent runs as node {0}: give each agent its own name")]
+    Copy(NodeId),
     #[error("the control plane rejected node {node}")]
     Rejected { node: NodeId, source: ControlError },
 }
@@ -212,6 +215,12 @@ impl ControlClient {
                     code: Code::Aborted, ..
                 }) => {
                     return Err(HeartbeatError::Replaced(node.id.clone()));
+                }
+                Err(ControlError::Rejected {
+                    code: Code::AlreadyExists,
+                    ..
+                }) => {
+                    return Err(HeartbeatError::Copy(node.id.clone()));
                 }
                 Err(error @ ControlError::Unavailable { .. }) => {
                     tracing::warn!(%error, "cannot register the node; trying again")

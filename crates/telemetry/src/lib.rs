@@ -24,7 +24,7 @@ pub use metrics::registry::{Kind, MetricDescription, MetricsRegistry, ReadMetric
 pub use metrics::render::{METRICS_TYPE, render};
 pub use metrics::replica::{ReplicaMetrics, ReplicaTotals, Source};
 pub use metrics::service::ServiceMetricsConfig;
-pub use startup::command::{Program, create_runtime};
+pub use startup::command::{NoRestart, Program, create_runtime};
 pub use startup::old_names::OldName;
 pub use startup::open_files::raise_open_file_limit;
 pub use startup::signals::stop_on_signal;

@@ -3,7 +3,7 @@
 use anyhow::Context as _;
 use mosec_cli::failure::Result;
 use mosec_cli::format::format_time;
-use mosec_tls::to_unix_ms;
+use mosec_tls::{PendingKey, to_unix_ms};
 use serde::Serialize;
 
 use crate::connect::Cluster;
@@ -33,6 +33,8 @@ pub(crate) async fn fetch_identity(cluster: &Cluster) -> Result<Report> {
     let response = cluster.client.who_am_i().await;
     let response = response.with_context(|| format!("cannot use {} in {directory}", identity.peer()))?;
     let certificate = identity.certificate();
+    // The next renewal asks for the same key again.
+    let pending = PendingKey::of_unfinished_renewal(cluster.identity.dir(), &identity);
     Ok(Report {
         name: identity.name().to_owned(),
         role: identity.role().name(),
@@ -40,7 +42,7 @@ pub(crate) async fn fetch_identity(cluster: &Cluster) -> Result<Report> {
         cluster: response.cluster_id,
         expires: format_time(to_unix_ms(certificate.validity.not_after)),
         directory,
-        can_renew: response.is_newest,
+        can_renew: response.is_newest || pending.is_some_and(|key| key.hash() == response.newest_key),
         must_renew: certificate
             .issuer
             .is_some_and(|issuer| issuer.to_string() != response.signing_authority),

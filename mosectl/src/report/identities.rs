@@ -14,7 +14,7 @@ pub(crate) struct IdentityReport {
     /// The name for `mosectl revoke`.
     name: String,
     role: Option<String>,
-    /// `valid`, `expired`, `revoked`, `copied` or `old CA`.
+    /// `valid`, `not valid yet`, `expired`, `revoked`, `copied` or `old CA`.
     state: String,
     /// Time in UTC, in RFC 3339 format.
     expires: Option<String>,

@@ -48,7 +48,7 @@ pub(crate) async fn keep_registered(
         tokio::select! {
             result = control.run_heartbeats(heartbeats.clone(), done.clone()) => {
                 let is_new = heartbeats.acknowledged.borrow().is_none();
-                if !(is_new && matches!(result, Err(HeartbeatError::Replaced(_)))) {
+                if !(is_new && matches!(result, Err(HeartbeatError::Replaced(_) | HeartbeatError::Copy(_)))) {
                     return result;
                 }
                 let deadline = *deadline.get_or_insert(Instant::now() + OTHER_RUN_TIMEOUT);

@@ -9,8 +9,8 @@ use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use mosec_api::{
-    ClientConfig, ControlClient, ControlError, Heartbeats, IdentitySource, Registration, TopologyCache,
-    host_of, reachable_address, renew_periodically,
+    ClientConfig, ControlClient, ControlError, HeartbeatError, Heartbeats, IdentitySource, Registration,
+    TopologyCache, host_of, reachable_address, renew_periodically,
 };
 use mosec_dispatch::{DispatchMetrics, Links, Registry};
 use mosec_files::temp::LockedDir;
@@ -343,10 +343,11 @@ impl Service {
         done.cancel();
         tasks.close();
         tasks.wait().await;
-        heartbeat_task
-            .await
-            .context("the heartbeat task failed")?
-            .context("the lease was lost")?;
+        match heartbeat_task.await.context("the heartbeat task failed")? {
+            // A copy that kept trying would get the node after an election, before the first heartbeat of the original.
+            Err(copy @ HeartbeatError::Copy(_)) => return Err(copy).context(mosec_telemetry::NoRestart),
+            result => result.context("the lease was lost")?,
+        }
         // This comes after the last heartbeat, which would register the node again.
         if let Some(departure) = departure {
             departure.remove_node().await;

@@ -47,7 +47,7 @@ def test_a_copy_is_named_and_stops_without_an_election(cluster, role):
     leader, _ = before = leadership(cluster)
     number = leader if role == "leader" else leader % 3 + 1
     copy, address = start_copy(cluster, number)
-    assert f"this process is a copy of member {number}" in copy.result(1)
+    assert f"this process is a copy of member {number}" in copy.result(2)
     assert leadership(cluster) == before
     ((member, problem),) = problems(cluster).items()
     assert (

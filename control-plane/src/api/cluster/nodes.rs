@@ -53,7 +53,9 @@ async fn reject_copy(api: &Api, node: &NodeId, incarnation: Incarnation, host: &
                 tracing::warn!(%node, host, "ignoring a copy of an agent: stop it");
                 (api.leadership)
                     .modify(|state| state.hosts.record_copy(Role::Agent, node.as_str(), host, now));
-                return Err(Status::aborted(format!("another agent runs as node {node}")));
+                return Err(Status::already_exists(format!(
+                    "another agent runs as node {node}"
+                )));
             }
         }
     }

@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 
 use mosec_api::proto;
 use mosec_scheduler::state::model::identities::IdentityRecord;
-use mosec_scheduler::state::{CertificateRecord, Command, Model, Peer};
-use mosec_telemetry::now_unix_ms;
+use mosec_scheduler::state::{CertificateRecord, Command, Model, Origin, Peer};
 use mosec_tls::{Fingerprint, LiveIdentity, TlsError};
 use mosec_types::NodeId;
 use mosec_types::feature::Feature;
@@ -14,6 +13,7 @@ use tonic::{Request, Response, Status};
 use crate::access;
 use crate::api::forward::Failure;
 use crate::api::pipelines::features;
+use crate::api::reports::hosts::{cluster_time, survey};
 use crate::api::{Api, invalid, origin};
 
 /// Maximum length of a hash in a message.
@@ -36,7 +36,10 @@ pub(crate) async fn revoke(
     let command = Command::Revoke {
         account: request.account.clone(),
         until_unix_ms: None,
-        origin: origin(&request.by),
+        origin: Origin {
+            at_unix_ms: cluster_time(api),
+            ..origin(&request.by)
+        },
     };
     api.change(command, &request.dedup).await
 }
@@ -50,7 +53,16 @@ pub(crate) async fn list(
         .revocations
         .identity()
         .and_then(LiveIdentity::signing_authority);
-    let identities = known_identities(&model, signing, now_unix_ms());
+    let mut identities = known_identities(&model, signing, cluster_time(api));
+    // The state does not have the start of a certificate, but its process reports it.
+    let hosts = survey(api).into_iter().flat_map(|(survey, _)| survey.hosts);
+    let early = hosts.filter(|host| host.has_early_certificate);
+    let early = BTreeSet::from_iter(early.map(|host| format!("{}/{}", host.role.name(), host.name)));
+    for identity in &mut identities {
+        if identity.state == "valid" && early.contains(&identity.account) {
+            identity.state = "not valid yet".to_owned();
+        }
+    }
     Ok(proto::ListIdentitiesResponse { identities })
 }
 
@@ -131,10 +143,16 @@ pub(crate) async fn who_am_i(
         .revocations
         .identity()
         .and_then(LiveIdentity::signing_authority);
+    let model = api.model.borrow().clone();
+    let newest = certificate
+        .as_ref()
+        .and_then(|own| model.identities.get(&own.peer.0));
     Ok(Response::new(proto::WhoAmIResponse {
+        newest_key: newest
+            .map(|known| known.certificate.key.clone())
+            .unwrap_or_default(),
         cluster_id: api.cluster_id.clone(),
-        is_newest: certificate
-            .is_none_or(|certificate| api.model.borrow().identities.is_newest(&certificate)),
+        is_newest: certificate.is_none_or(|certificate| model.identities.is_newest(&certificate)),
         signing_authority: signing.map(|authority| authority.to_string()).unwrap_or_default(),
     }))
 }

@@ -1,21 +1,24 @@
 //! API calls that create, list and delete API keys.
 
 use mosec_api::proto;
-use mosec_scheduler::state::Command;
 use mosec_scheduler::state::model::keys::KeyRecord;
-use mosec_telemetry::now_unix_ms;
+use mosec_scheduler::state::{Command, Origin};
 use mosec_types::feature::Feature;
 use mosec_types::{ApiKey, KeyName};
 
 use crate::api::forward::Failure;
 use crate::api::pipelines::features;
+use crate::api::reports::hosts::cluster_time;
 use crate::api::{Api, invalid, origin};
 
 pub(crate) async fn create(
     api: &Api,
     request: &proto::CreateKeyRequest,
 ) -> Result<proto::ChangeResponse, Failure> {
-    let origin = origin(&request.by);
+    let origin = Origin {
+        at_unix_ms: cluster_time(api),
+        ..origin(&request.by)
+    };
     let message = match (&request.key, &request.limited_key) {
         (Some(key), None) if key.pipelines.is_none() => key.clone(),
         (None, Some(key)) if key.pipelines.is_some() => key.clone(),
@@ -50,7 +53,7 @@ pub(crate) async fn delete(
 }
 
 pub(crate) async fn list(api: &Api, _: &proto::ListKeysRequest) -> Result<proto::ListKeysResponse, Failure> {
-    let (model, now) = (api.read().await?, now_unix_ms());
+    let (model, now) = (api.read().await?, cluster_time(api));
     let to_message = |KeyRecord { key, created }: &KeyRecord| proto::KeyRecord {
         key: Some(key.into()),
         expired: key.is_expired(now),

@@ -13,6 +13,7 @@ use mosec_types::host::HostReport;
 use mosec_types::units::to_millis;
 use tonic::Request;
 
+use crate::api::credentials::readmit;
 use crate::api::forward::Failure;
 use crate::api::{Api, invalid};
 
@@ -42,7 +43,7 @@ pub(crate) async fn run(api: Api) {
 /// Reports the clock of a process that takes its certificate for out of date, and so cannot reach the leader.
 pub(crate) async fn report_locked_out(api: &Api, certificate: &Certificate, clock_unix_ms: u64) {
     let (model, record) = (api.model.borrow().clone(), CertificateRecord::from(certificate));
-    if record.is_revoked(&model.trust) || !model.identities.is_newest(&record) {
+    if readmit::successor(&model, &record).is_err() {
         return;
     }
     let locked_out = proto::LockedOut {
@@ -95,6 +96,15 @@ pub(crate) async fn record(
     };
     recorded.ok_or_else(|| Failure::NotLeader(api.handle.leader()))?;
     Ok(proto::ReportHostResponse {})
+}
+
+/// Returns the time for dates that other hosts compare with their clocks.
+pub(crate) fn cluster_time(api: &Api) -> u64 {
+    let own = now_unix_ms();
+    let survey = api
+        .leadership
+        .read(|state| state.hosts.survey(own, Instant::now()));
+    survey.map_or(own, |survey| survey.correct(own))
 }
 
 /// Returns the hosts and all that expires, or `None` if this member does not lead.

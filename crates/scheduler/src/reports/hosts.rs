@@ -166,6 +166,17 @@ impl Reports {
     }
 }
 
+impl HostSurvey {
+    /// Returns the time of the leader, or that of the cluster if the leader's clock is wrong.
+    pub fn correct(&self, leader_unix_ms: u64) -> u64 {
+        if leader_unix_ms.abs_diff(self.clock_unix_ms) < WRONG_OFFSET_MS {
+            leader_unix_ms
+        } else {
+            self.clock_unix_ms
+        }
+    }
+}
+
 impl Host {
     pub fn has_wrong_clock(&self) -> bool {
         self.clock_offset_ms

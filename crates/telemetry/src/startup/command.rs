@@ -1,8 +1,8 @@
 //! Startup of a command: parses arguments, sets up logging and returns the exit code.
 
 use std::ffi::OsString;
-use std::io;
 use std::num::NonZeroUsize;
+use std::{fmt, io};
 
 use clap::{Arg, ArgAction, Command, Parser};
 use mosec_types::units::parse_bool;
@@ -12,6 +12,19 @@ use crate::log::{LogFormat, init_logging};
 use crate::startup::old_names::OldName;
 use crate::startup::signals::survive_hangups;
 use crate::startup::umask::keep_files_private;
+
+/// Exit code for invalid settings. The units for systemd do not restart a daemon after it.
+const INVALID_SETTINGS: u8 = 2;
+
+/// Context of an error after which a service manager should not start the daemon again.
+#[derive(Debug, Clone, Copy)]
+pub struct NoRestart;
+
+impl fmt::Display for NoRestart {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a restart would not help")
+    }
+}
 
 /// The parts of a command line that its derived parser does not contain.
 #[derive(Debug, Clone, Copy)]
@@ -32,7 +45,7 @@ impl Program {
         self.try_parse(args).map_err(|error| {
             // Ignores the error if the standard output is closed.
             let _ = error.print();
-            u8::try_from(error.exit_code()).unwrap_or(2)
+            u8::try_from(error.exit_code()).unwrap_or(INVALID_SETTINGS)
         })
     }
 
@@ -76,7 +89,11 @@ impl Program {
             Ok(()) => 0,
             Err(error) => {
                 tracing::error!(error = format!("{error:#}"), "{failure}");
-                1
+                if error.is::<NoRestart>() {
+                    INVALID_SETTINGS
+                } else {
+                    1
+                }
             }
         }
     }

@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
-use rcgen::{CertificateParams, KeyPair};
+use rcgen::{CertificateParams, KeyPair, PublicKeyData as _};
 
+use crate::certificate::hash_key;
 use crate::error::TlsError;
 use crate::files;
 use crate::identity::{Identity, KEY_FILE, NEXT_KEY_FILE};
@@ -49,6 +50,11 @@ impl PendingKey {
         let stored = files::read(&dir.join(NEXT_KEY_FILE)).ok();
         // An interrupted `Identity::save` leaves the key that is now in use.
         Self::from_pem(&stored.filter(|pem| pem != current.key_pem())?).ok()
+    }
+
+    /// Returns the SHA-256 hash of the public key.
+    pub fn hash(&self) -> String {
+        hash_key(&self.0.subject_public_key_info())
     }
 
     pub fn pem(&self) -> String {

@@ -31,10 +31,24 @@ def test_copies_are_named_and_disturb_no_request() -> None:
             assert "a copy of node agent-1 has run on 127.0.0.1: stop it" in text
             assert wait_for_metric(cluster, "warning", kind="copy", role="gateway", name="gateway-1") == 1
             cluster.stop("gateway-2")
-            assert "another agent runs as node agent-1" in agent.result(1)
+            assert "another agent runs as node agent-1" in agent.result(2)
         (after,) = cluster.status()["nodes"]
         assert after["incarnation"] == before["incarnation"]
         wait_for_warnings(cluster, "copy agent agent-1")
+
+
+def test_an_unfinished_renewal_is_no_copy() -> None:
+    with Cluster() as cluster:
+        cluster.start(agents=0, gateways=0)
+        old = cluster.identity("viewer", "ann")
+        cluster.wait_until(lambda: cluster.json("identity", "list"), "the new cluster records identities")
+        new = shutil.copytree(old, cluster.directory / "renewed")
+        cluster.mosectl("login", "--renew", env={"MOSEC_IDENTITY": new})
+        assert not cluster.json("whoami", env={"MOSEC_IDENTITY": old})["can_renew"]
+        # This is what remains if the response to a renewal is lost.
+        shutil.copy(new / "key.pem", old / "key-next.pem")
+        assert cluster.json("whoami", env={"MOSEC_IDENTITY": old})["can_renew"]
+        cluster.mosectl("login", "--renew", env={"MOSEC_IDENTITY": old})
 
 
 def test_a_restart_is_no_copy() -> None:

@@ -1,8 +1,10 @@
 """Runs daemons with wrong clocks."""
 
+import shutil
+
 import pytest
 from host_warnings import false_clock, pipeline, wait_for_metric, wait_for_warnings
-from kit import Clock, Cluster, call
+from kit import Clock, Cluster, Response, call, fetch
 
 pytestmark = pytest.mark.skipif(not Clock.library(), reason="needs libfaketime")
 
@@ -66,12 +68,12 @@ def test_an_agent_serves_again_after_its_clock_was_set_back(flags: list[str]) ->
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("offset", ["+5h", "-5h"])
-def test_of_two_agents_with_one_name_the_second_exits_whatever_its_clock(offset: str) -> None:
+@pytest.mark.parametrize(("offset", "code"), [("+5h", 2), ("-5h", 1)])
+def test_of_two_agents_with_one_name_the_second_exits_whatever_its_clock(offset: str, code: int) -> None:
     with Cluster() as cluster:
         cluster.start(gateways=0)
         second = cluster.start_agent(2, "--identity=agent-1-identity", env=false_clock(cluster, offset))
-        assert "give each agent its own name" in second.result(1)
+        assert "give each agent its own name" in second.result(code)
         cluster.daemons["agent-1"].assert_running()
 
 
@@ -104,6 +106,7 @@ def test_a_certificate_that_was_renewed_with_wrong_dates_is_named_until_it_is_re
         agent.wait_for_log("certificate renewed")
         clock.set("+0")
         assert "node agent-1 was renewed while a clock was ahead" in wait_for_warnings(cluster, "clock agent agent-1")
+        assert {each["name"]: each["state"] for each in cluster.json("identity", "list")}["agent/agent-1"] == "not valid yet"
         cluster.mosectl("ca", "renew")
         agent.wait_for_log("joined the cluster")
         wait_for_warnings(cluster)
@@ -137,6 +140,32 @@ def test_a_leader_that_was_ahead_leaves_no_credential_that_works_too_long() -> N
         assert "API key short was created while a clock was ahead" in wait_for_warnings(cluster, "clock key short")
         states = {token["id"]: token["state"] for token in cluster.json("token", "list")}
         assert [states[token.split("_")[1]] for token in tokens.values()] == ["revoked", "open"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("offset", ["+5h", "-5h"])
+def test_keys_and_revocations_get_the_time_of_the_cluster_from_a_wrong_leader(offset: str) -> None:
+    with Cluster() as cluster:
+        cluster.start_member(env=false_clock(cluster, offset))
+        cluster.start_agent()
+        cluster.start_gateway()
+        cluster.deploy({**pipeline("p"), "keys": "required"})
+        wait_for_warnings(cluster, "clock control-plane control-1")
+        keys = {ttl: cluster.mosectl("key", "create", f"--name=for-{ttl}", f"--expires={ttl}") for ttl in ("10s", "1h")}
+
+        def request(ttl: str) -> Response:
+            return fetch(f"{cluster.url}/p", b"1", {"authorization": f"Bearer {keys[ttl].strip()}"})
+
+        cluster.wait_until(lambda: request("1h").status == 200, "the key works")
+        cluster.wait_until(lambda: b"expired" in request("10s").body, "the short key has expired")
+        states = {key["name"]: key["state"] for key in cluster.json("key", "list")}
+        assert states == {"for-10s": "expired", "for-1h": "valid"}
+
+        before = cluster.identity("viewer", "ann")
+        cluster.mosectl("revoke", "user/ann", "--force")
+        assert "revoked" in cluster.run_mosectl("whoami", env={"MOSEC_IDENTITY": before}, status=1).stderr
+        shutil.rmtree(before)
+        assert cluster.json("whoami", env={"MOSEC_IDENTITY": cluster.identity("viewer", "ann")})["name"] == "ann"
 
 
 @pytest.mark.long
