@@ -495,8 +495,8 @@ groups:
         annotations:
           summary: Requests of {{ $labels.pipeline }} are rejected ({{ $labels.reason }})
           description: >-
-            {{ $value | printf "%.1f" }} requests of {{ $labels.pipeline }} per second are rejected with {{ $labels.reason }}, more than 1 % of all
-            requests.
+            Over the last five minutes, {{ $value | printf "%.1f" }} requests of {{ $labels.pipeline }} per second were rejected with
+            {{ $labels.reason }}, more than 1 % of all requests.
           action: >-
             For queue_full, add replicas. For no_replica, run `mosectl describe {{ $labels.pipeline }}`. For body_memory, add gateways or send
             smaller requests. For the job store, see `mosectl status`.
@@ -511,8 +511,8 @@ groups:
         annotations:
           summary: Stage {{ $labels.pipeline }}/{{ $labels.stage }} cannot keep up
           description: >-
-            {{ $value | printf "%.1f" }} requests per second expire while they wait for stage {{ $labels.stage }} of {{ $labels.pipeline }}, more
-            than 5 % of all requests.
+            Over the last five minutes, {{ $value | printf "%.1f" }} requests per second expired while they waited for stage {{ $labels.stage }}
+            of {{ $labels.pipeline }}, more than 5 % of all requests.
           action: >-
             Run `mosectl status` to see what limits the stage. If its replicas are busy, add more with `mosectl scale {{ $labels.pipeline }}
             {{ $labels.stage }}=N`.

@@ -181,12 +181,16 @@ fn of_expiry(expiry: &proto::Expiry) -> Warning {
         return Warning::new("clock", role, name, &message);
     }
     let fix = match (role, has_expired) {
-        ("authority", _) => "replace it with `mosectl ca rotate`".to_owned(),
+        ("authority", _) => {
+            "replace it with `mosectl ca rotate`; for `mosectl up`, stop that and delete ca/ in its data directory"
+                .to_owned()
+        }
         ("key", _) => format!("give its clients a new key, and run `mosectl key delete {name}`"),
         ("user", false) => "renew it with `mosectl login --renew`".to_owned(),
         ("user", true) => {
             format!(
-                "log in with a new token, or use `mosectl ca renew`; if it is not needed, run `mosectl revoke {name}`"
+                "log in with a new token (an admin can renew their own with `mosectl ca renew`); if it is not needed, run \
+                 `mosectl revoke {name}`"
             )
         }
         (_, false) => "its renewal fails, and its log has the cause".to_owned(),
