@@ -106,7 +106,8 @@ def test_a_certificate_that_was_renewed_with_wrong_dates_is_named_until_it_is_re
         agent.wait_for_log("certificate renewed")
         clock.set("+0")
         assert "node agent-1 was renewed while a clock was ahead" in wait_for_warnings(cluster, "clock agent agent-1")
-        assert {each["name"]: each["state"] for each in cluster.json("identity", "list")}["agent/agent-1"] == "not valid yet"
+        states = {each["name"]: each["state"] for each in cluster.json("identity", "list")}
+        assert states["agent/agent-1"] == "not valid yet"
         cluster.mosectl("ca", "renew")
         agent.wait_for_log("joined the cluster")
         wait_for_warnings(cluster)
