@@ -228,6 +228,7 @@ mod tests {
             endpoints: "a:1".into(),
             attempts: 1,
             reason: "gone".into(),
+            is_out_of_date: false,
             has_response: false,
         };
         let mut poller = RetryingPoller::new(|| async { Err::<(), _>(Failure::from(unavailable())) });

@@ -64,11 +64,16 @@ pub enum ControlError {
     #[error("{message}")]
     Rejected { code: Code, message: String },
     /// No member completed the call in time. The call may still have taken effect.
-    #[error("the control plane is unavailable ({attempts} attempts at {endpoints}): {reason}")]
+    #[error(
+        "{} ({attempts} attempts at {endpoints}): {reason}",
+        if *is_out_of_date { "the identity is out of date" } else { "the control plane is unavailable" }
+    )]
     Unavailable {
         endpoints: String,
         attempts: u32,
         reason: String,
+        /// Whether the certificate of this client is out of date by its own clock. `reason` then has the fix.
+        is_out_of_date: bool,
         /// Whether any member responded, even if only with an error such as `no leader is known`.
         has_response: bool,
     },
@@ -241,7 +246,9 @@ impl ControlClient {
             let pause = members.record_failure(leader);
             if Instant::now() + pause >= deadline {
                 let has_response = last_error.is_some();
-                let reasons: Vec<_> = [self.identity_problem(), last_error, last_failure]
+                let identity_problem = self.identity_problem();
+                let is_out_of_date = identity_problem.is_some();
+                let reasons: Vec<_> = [identity_problem, last_error, last_failure]
                     .into_iter()
                     .flatten()
                     .collect();
@@ -249,6 +256,7 @@ impl ControlClient {
                     endpoints: config.endpoints.join(", "),
                     attempts: members.attempts,
                     reason: reasons.join("; "),
+                    is_out_of_date,
                     has_response,
                 });
             }

@@ -72,18 +72,17 @@ impl Failure {
         self.exit == Exit::Unreachable
     }
 
-    /// Returns whether a member has responded that it cannot handle the call.
-    fn has_response(&self) -> bool {
-        self.error.chain().any(|cause| {
-            let cause = cause.downcast_ref();
-            matches!(
-                cause,
-                Some(ControlError::Unavailable {
-                    has_response: true,
-                    ..
-                })
-            )
-        })
+    /// Returns the hint for a control plane that has not completed a call.
+    fn unreachable_hint(&self) -> Option<&'static str> {
+        match self.error.chain().find_map(|cause| cause.downcast_ref()) {
+            Some(ControlError::Unavailable {
+                is_out_of_date: true, ..
+            }) => None,
+            Some(ControlError::Unavailable {
+                has_response: true, ..
+            }) => Some(NO_LEADER_HINT),
+            _ => Some(UNREACHABLE_HINT),
+        }
     }
 
     pub fn usage(message: impl fmt::Display) -> Self {
@@ -136,11 +135,10 @@ impl fmt::Display for Failure {
                 last = text;
             }
         }
-        match (&self.hint, self.exit) {
-            (Some(hint), _) => write!(f, "\n  hint: {hint}"),
-            (None, Exit::Unreachable) if self.has_response() => write!(f, "\n  hint: {NO_LEADER_HINT}"),
-            (None, Exit::Unreachable) => write!(f, "\n  hint: {UNREACHABLE_HINT}"),
-            (None, _) => Ok(()),
+        let default = self.unreachable_hint().filter(|_| self.exit == Exit::Unreachable);
+        match self.hint.as_deref().or(default) {
+            Some(hint) => write!(f, "\n  hint: {hint}"),
+            None => Ok(()),
         }
     }
 }
@@ -223,6 +221,7 @@ mod tests {
             endpoints: "a:1".into(),
             attempts: 2,
             reason: "a:1 responded: no leader is known".into(),
+            is_out_of_date: false,
             has_response: true,
         };
         let text = Failure::from(error).to_string();
@@ -238,6 +237,7 @@ mod tests {
             endpoints: "a:1".into(),
             attempts: 2,
             reason: "refused".into(),
+            is_out_of_date: false,
             has_response: false,
         };
         let wrapped: anyhow::Result<()> = Err(unavailable()).context("cannot deploy");

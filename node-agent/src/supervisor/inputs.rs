@@ -43,7 +43,7 @@ impl Replica {
         let code = report
             .during(code, || code::preparation_phase(store, &spec.source))
             .await?;
-        if let Some(warning) = &code.warning {
+        for warning in code.warning.iter().chain(&code.changes) {
             self.add_message(warning);
         }
         let models = self.wait_for_model_files(report, secrets, start).await?;

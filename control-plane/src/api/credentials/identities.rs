@@ -4,17 +4,18 @@ use std::collections::BTreeSet;
 
 use mosec_api::proto;
 use mosec_scheduler::state::model::identities::IdentityRecord;
-use mosec_scheduler::state::{CertificateRecord, Command, Model, Origin, Peer};
+use mosec_scheduler::state::{CertificateRecord, Command, Model, Peer};
 use mosec_tls::{Fingerprint, LiveIdentity, TlsError};
 use mosec_types::NodeId;
 use mosec_types::feature::Feature;
 use tonic::{Request, Response, Status};
 
+use super::origin;
 use crate::access;
 use crate::api::forward::Failure;
 use crate::api::pipelines::features;
 use crate::api::reports::hosts::{cluster_time, survey};
-use crate::api::{Api, invalid, origin};
+use crate::api::{Api, invalid};
 
 /// Maximum length of a hash in a message.
 const MAX_HASH_BYTES: usize = 64;
@@ -36,10 +37,7 @@ pub(crate) async fn revoke(
     let command = Command::Revoke {
         account: request.account.clone(),
         until_unix_ms: None,
-        origin: Origin {
-            at_unix_ms: cluster_time(api),
-            ..origin(&request.by)
-        },
+        origin: origin(api, &request.by),
     };
     api.change(command, &request.dedup).await
 }

@@ -11,20 +11,20 @@ use mosec_scheduler::state::model::tokens;
 use mosec_scheduler::state::{
     CertificateRecord, Command, Model, Peer, Refusal, Reply, TokenProblem, TokenUse,
 };
-use mosec_telemetry::now_unix_ms;
 use mosec_tls::{Claims, PeerIdentity, Role, hash_secret};
 use mosec_types::topology::NodeHealth;
 use mosec_types::units::to_millis;
 use tonic::{Request, Response, Status};
 
 use super::identities::{certificate_message, parse_certificate};
+use super::origin;
 use super::readmit;
 use super::signing::{Signer, parse_signing_request};
 use super::tokens::optional_name;
 use crate::api::forward::{Failure, unexpected_reply};
 use crate::api::refusal::rejection_status;
 use crate::api::reports::hosts;
-use crate::api::{Api, invalid, origin};
+use crate::api::{Api, invalid};
 
 /// Maximum number of concurrent joins at one member. Each may need a request to the leader.
 pub(crate) const MAX_JOINS: usize = 16;
@@ -119,7 +119,7 @@ pub(crate) async fn use_token(
         cert_ttl_ms: Some(message.cert_ttl_ms).filter(|&ttl| ttl > 0),
         issuer: Some(message.issuer.clone()).filter(|issuer| !issuer.is_empty()),
     };
-    let now = now_unix_ms();
+    let now = hosts::cluster_time(api);
     if let Some(previous) = message.previous.clone() {
         let next = keep_name(&*api.read().await?, &usage, &parse_certificate(previous)?, now);
         if let Some(next) = next.map_err(|refusal| rejection_status(&refusal))? {
@@ -141,8 +141,10 @@ pub(crate) async fn use_token(
         rejection_status(&refusal)
     })?;
     if (api.model.borrow().tokens.get(&usage.id)).is_some_and(|token| token.is_from_the_future(now)) {
+        // Only the leader knows the time of the cluster.
+        api.read().await?;
         return Err(Status::permission_denied(format!(
-            "token {} was created at a later time than the leader's clock shows: correct that clock, or create a new token",
+            "token {} was created at a later time than the clocks of the cluster show: correct them, or create a new token",
             usage.id
         ))
         .into());
@@ -154,7 +156,7 @@ pub(crate) async fn use_token(
     }
     let command = Command::UseToken {
         // The audit trail replaces this with the joiner's name once it is known.
-        origin: origin(&format!("token {}", usage.id)),
+        origin: origin(api, &format!("token {}", usage.id)),
         usage: Box::new(usage),
     };
     let is_recorded = !message.issuer.is_empty() && api.model.borrow().format >= THIRD;

@@ -1,24 +1,22 @@
 //! API calls that create, list and delete API keys.
 
 use mosec_api::proto;
+use mosec_scheduler::state::Command;
 use mosec_scheduler::state::model::keys::KeyRecord;
-use mosec_scheduler::state::{Command, Origin};
 use mosec_types::feature::Feature;
 use mosec_types::{ApiKey, KeyName};
 
+use super::origin;
 use crate::api::forward::Failure;
 use crate::api::pipelines::features;
 use crate::api::reports::hosts::cluster_time;
-use crate::api::{Api, invalid, origin};
+use crate::api::{Api, invalid};
 
 pub(crate) async fn create(
     api: &Api,
     request: &proto::CreateKeyRequest,
 ) -> Result<proto::ChangeResponse, Failure> {
-    let origin = Origin {
-        at_unix_ms: cluster_time(api),
-        ..origin(&request.by)
-    };
+    let origin = origin(api, &request.by);
     let message = match (&request.key, &request.limited_key) {
         (Some(key), None) if key.pipelines.is_none() => key.clone(),
         (None, Some(key)) if key.pipelines.is_some() => key.clone(),
@@ -47,7 +45,7 @@ pub(crate) async fn delete(
 ) -> Result<proto::ChangeResponse, Failure> {
     let command = Command::DeleteKey {
         name: KeyName::new(&request.name).map_err(|error| invalid("name", error))?,
-        origin: origin(&request.by),
+        origin: origin(api, &request.by),
     };
     api.change(command, &request.dedup).await
 }

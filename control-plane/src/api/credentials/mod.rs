@@ -9,3 +9,16 @@ pub(super) mod renew;
 pub(super) mod rotation;
 mod signing;
 pub(super) mod tokens;
+
+use mosec_scheduler::state::Origin;
+
+use crate::api::Api;
+use crate::api::reports::hosts::cluster_time;
+
+/// Returns the origin of a change to credentials. Other hosts and later leaders compare its time with their clocks.
+fn origin(api: &Api, by: &str) -> Origin {
+    Origin {
+        by: by.to_owned(),
+        at_unix_ms: cluster_time(api),
+    }
+}

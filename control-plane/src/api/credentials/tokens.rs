@@ -4,13 +4,14 @@ use mosec_api::{LIMITED_ROLE_REMARK, NEVER_MS, proto};
 use mosec_scheduler::state::limits::MAX_USES;
 use mosec_scheduler::state::model::tokens::{Token, TokenState};
 use mosec_scheduler::state::{Command, NewToken};
-use mosec_telemetry::now_unix_ms;
 use mosec_tls::{Role, UNLIMITED_USES};
 use mosec_types::NodeId;
 use tonic::Status;
 
+use super::origin;
 use crate::api::forward::Failure;
-use crate::api::{Api, invalid, origin};
+use crate::api::reports::hosts::cluster_time;
+use crate::api::{Api, invalid};
 
 /// Maximum lifetime of a token for users and members, so that leaked tokens expire.
 const MAX_TTL_MS: u64 = 30 * 24 * 60 * 60 * 1000;
@@ -22,7 +23,7 @@ pub(crate) async fn create(
     api: &Api,
     request: &proto::CreateTokenRequest,
 ) -> Result<proto::CreateTokenResponse, Failure> {
-    let origin = origin(&request.by);
+    let origin = origin(api, &request.by);
     let token = Box::new(new_token(request, origin.at_unix_ms)?);
     let expires_at_unix_ms = token.expires_at_unix_ms;
     api.write(Command::CreateToken { token, origin }, None).await?;
@@ -33,7 +34,7 @@ pub(crate) async fn list(
     api: &Api,
     _: &proto::ListTokensRequest,
 ) -> Result<proto::ListTokensResponse, Failure> {
-    let (model, now) = (api.read().await?, now_unix_ms());
+    let (model, now) = (api.read().await?, cluster_time(api));
     let mut tokens = model.tokens.list();
     // A new token ends the listing of old ones. They stay stored, because its time may be wrong.
     let last_created = tokens.iter().map(|token| token.created.at_unix_ms).max();
@@ -48,7 +49,7 @@ pub(crate) async fn revoke(
 ) -> Result<proto::RevokeTokenResponse, Failure> {
     let command = Command::RevokeToken {
         id: hex_digits("id", &request.id, ID_DIGITS)?,
-        origin: origin(&request.by),
+        origin: origin(api, &request.by),
     };
     api.write(command, None).await?;
     Ok(proto::RevokeTokenResponse {})

@@ -134,6 +134,8 @@ pub struct PreparedCode {
     pub base_python: Option<String>,
     /// A message for the log of the replica.
     pub warning: Option<String>,
+    /// Describes files that differ from the deployed ones and stay so, for the status of the replica.
+    pub changes: Vec<String>,
     /// Directories of the bundle and of the environment.
     pub dirs: Vec<PathBuf>,
     pins: Vec<CachePin>,
@@ -155,6 +157,7 @@ impl PreparedCode {
         self.dirs.push(provided.path.clone());
         self.pins.push(provided.pin);
         self.warning = self.warning.take().or(provided.warning);
+        self.changes.extend(provided.change);
         (provided.path, provided.dir_use)
     }
 }

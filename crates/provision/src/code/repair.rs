@@ -28,6 +28,8 @@ pub(super) struct Provided {
     pub(super) dir_use: Option<DirUse>,
     /// A message for the log of the replica.
     pub(super) warning: Option<String>,
+    /// Describes a file that has changed, and stays so.
+    pub(super) change: Option<String>,
 }
 
 impl CodeStore {
@@ -41,7 +43,7 @@ impl CodeStore {
         let _turn = dir.repair.lock().await;
         let (finding, mut trial) = (dir.check(start).await, None);
         if let Finding::Changed(name) = &finding {
-            provided.warning = Some(describe_change(&dir, name));
+            provided.change = Some(describe_change(&dir, name));
         } else if finding != Finding::Intact {
             match self.restore_bundle(id, &dir, start, &finding).await {
                 Ok(restored) => {
@@ -95,7 +97,7 @@ impl CodeStore {
         let (finding, mut trial) = (dir.check(start).await, None);
         // Only another installation could show whether a file was cut off.
         if let Finding::Changed(name) | Finding::Shortened(name) = &finding {
-            provided.warning = Some(describe_change(&dir, name));
+            provided.change = Some(describe_change(&dir, name));
         } else if finding != Finding::Intact {
             let replacement = self.replace_environment(&next, recipe, &finding);
             match dir.unless_paused(replacement).await {
@@ -141,6 +143,7 @@ impl Provided {
             pin,
             dir_use: None,
             warning: None,
+            change: None,
         }
     }
 }

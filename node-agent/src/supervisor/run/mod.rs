@@ -62,6 +62,9 @@ impl Replica {
         let exit = match run.start(report, start_permit, replacement).await {
             Ok(()) => {
                 inputs.code.record_ready();
+                for change in &inputs.code.changes {
+                    self.update(|status| status.add_warning(change));
+                }
                 run.serve(limits).await
             }
             Err(exit) => exit,

@@ -51,6 +51,7 @@ def test_only_the_current_processes_of_the_cluster_return(hosts):
     gateway.wait_until(lambda: "was revoked" in gateway.output, "the refusal of the renewed certificate")
     as_ann = hosts.run_mosectl("login", "--renew", env={"MOSEC_IDENTITY": "ann-identity"}, status=3)
     assert "the certificate of viewer/ann has expired" in as_ann.stderr
+    assert "unavailable" not in as_ann.stderr and "check that it is running" not in as_ann.stderr
 
 
 def test_of_two_copies_only_the_one_with_the_newest_key_returns(hosts):

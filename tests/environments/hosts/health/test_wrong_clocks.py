@@ -170,6 +170,26 @@ def test_keys_and_revocations_get_the_time_of_the_cluster_from_a_wrong_leader(of
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("offset", ["+5h", "-5h"])
+def test_a_new_token_works_at_each_member_whichever_has_a_wrong_clock(offset: str) -> None:
+    with Cluster(members=3) as cluster:
+        clocks = {number: Clock(cluster.directory / f"clock-{number}") for number in cluster.members}
+        for number, clock in clocks.items():
+            cluster.start_member(number, env=clock.env)
+        cluster.wait_until_ready()
+        for wrong, clock in clocks.items():
+            clock.set(offset)
+            wait_for_warnings(cluster, f"clock control-plane control-{wrong}")
+            for number in cluster.members:
+                name = f"user-{wrong}-{number}"
+                token = cluster.mosectl("token", "create", "--role=viewer", f"--name={name}", "--ttl=10m")
+                env = {"MOSEC_IDENTITY": name, "MOSEC_CONTROL_PLANE": cluster.addresses[f"member-{number}"]}
+                cluster.mosectl("login", f"--token={token}", env=env)
+            clock.set("+0")
+            wait_for_warnings(cluster)
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("offset", ["+20d", "-20h"])
 def test_changes_under_a_wrong_leader_can_be_undone_after_the_correction(offset: str) -> None:
     with Cluster() as cluster:

@@ -257,6 +257,7 @@ def test_damaged_code_is_fetched_again_and_the_changes_of_the_program_stay(node)
     node.ask("os.remove('labels.txt')")
     node.kill_worker()
     node.wait_until(lambda: '"labels.txt" has changed on this node' in node.mosectl("logs", "app"), "a message")
+    node.wait_until(lambda: '"labels.txt" has changed on this node' in node.mosectl("status"), "a warning")
 
 
 @pytest.mark.long
