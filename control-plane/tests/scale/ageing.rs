@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use mosec_api::proto;
-use mosec_tests::{Cluster, TIMEOUT, eventually, open_files, private_memory, wait_until};
+use mosec_tests::{Cluster, Options, TIMEOUT, eventually, open_files, private_memory, wait_until};
 use mosec_types::Topology;
 use mosec_types::topology::Phase;
 
@@ -114,7 +114,10 @@ async fn expire_bundles(cluster: &mut Cluster) -> usize {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes: see tests/SUITES.md"]
 async fn members_do_not_grow_with_5000_deployments() {
-    let mut fleet = Fleet::start_with_members(3, 3).await;
+    let mut options = Options::only_members(3);
+    // Huge pages triple the memory, and make it vary by more than a leak would add.
+    options.member_env.push(("MIMALLOC_ALLOW_THP", "0"));
+    let mut fleet = Fleet::start_with(options, 3).await;
     let (mut steps, start) = (Vec::new(), Instant::now());
     eprintln!("| Deployments | Entries | Log | Snapshot | Memory | Open files | CPU time of a start |");
     for first in (0..DEPLOYMENTS).step_by(STEP) {

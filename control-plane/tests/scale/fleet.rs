@@ -36,13 +36,14 @@ pub(crate) struct Fleet {
 impl Fleet {
     /// Returns when all agents have registered.
     pub(crate) async fn start(agent_count: usize) -> Self {
-        Self::start_with_members(1, agent_count).await
+        Self::start_with(Options::only_members(1), agent_count).await
     }
 
     /// Like [`Fleet::start`]. The agents connect to the first member.
-    pub(crate) async fn start_with_members(members: usize, agent_count: usize) -> Self {
-        let mut options = Options::only_members(members);
-        options.member_env = vec![("MOSEC_LOG_LEVEL", "warning"), ("MOSEC_NODE_GRACE", "1")];
+    pub(crate) async fn start_with(mut options: Options, agent_count: usize) -> Self {
+        options
+            .member_env
+            .extend([("MOSEC_LOG_LEVEL", "warning"), ("MOSEC_NODE_GRACE", "1")]);
         // A busy machine must not cause an election.
         options.member_env.push(("MOSEC_RAFT_HEARTBEAT_MS", "1000"));
         let cluster = Cluster::start(options).await.unwrap();
