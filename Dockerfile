@@ -6,7 +6,7 @@
 #
 # The file does not need BuildKit. AGENT_IMAGE may be a CUDA or PyTorch image. Its Python, or else that of its distribution,
 # must be 3.11 or later. The NVIDIA container toolkit provides the driver.
-ARG RUST_IMAGE=rust:1.95-slim-bookworm
+ARG RUST_IMAGE=rust:1.100-slim-bookworm
 ARG DEBIAN_IMAGE=debian:bookworm-slim
 ARG AGENT_IMAGE=python:3.11-slim-bookworm
 # configs/docker/micromamba.sh checks its program.

@@ -16,9 +16,10 @@ SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)
 export SOURCE_DATE_EPOCH
 
 rm -rf "$out"
+# The Rust of requirements/rust.conda is older than Cargo.toml asks for.
 for processor in x86_64 aarch64; do
   echo "== building the wheel for $processor with $(rustc --version)"
-  maturin build --release --locked --zig --compatibility manylinux2014 --auditwheel check \
+  maturin build --release --locked --ignore-rust-version --zig --compatibility manylinux2014 --auditwheel check \
     --target "$processor-unknown-linux-gnu" --target-dir target/manylinux --out "$out"
 done
 configs/release/sdist.sh "$out"

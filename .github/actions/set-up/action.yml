@@ -4,7 +4,7 @@ runs:
   using: composite
   steps:
     # The version of the Dockerfile. A newer one has new warnings, which `make check` denies.
-    - run: rustup toolchain install 1.95 --profile minimal --component clippy,rustfmt && rustup default 1.95
+    - run: rustup toolchain install 1.100 --profile minimal --component clippy,rustfmt && rustup default 1.100
       shell: bash
     - uses: actions/setup-python@v6
       with:

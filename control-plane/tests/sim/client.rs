@@ -15,7 +15,7 @@ use mosec_types::topology::Phase;
 use mosec_types::{Incarnation, NodeId, PipelineName, PipelineSpec, Revision, SecretName};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::Instant;
 
 use crate::checker::Call;

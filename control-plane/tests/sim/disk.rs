@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mosec_control_plane::raft::store::kv::{Change, KvError, LogKv, MetaKey};
 use mosec_control_plane::raft::store::memory_kv::MemoryKv;
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use std::ops::Range;
 

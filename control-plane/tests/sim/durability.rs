@@ -13,7 +13,7 @@ use mosec_control_plane::raft::store::sled_kv::SledKv;
 use mosec_tests::{Cluster, Options, TIMEOUT, assert_contains, process_exists, wait_for};
 use mosec_types::{PipelineName, PipelineSpec};
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use tokio_util::sync::CancellationToken;
 
 use crate::fixtures::pipeline;

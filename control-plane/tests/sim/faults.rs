@@ -8,7 +8,7 @@ use std::time::Duration;
 use mosec_control_plane::raft::MemberId;
 use mosec_control_plane::raft::members::{ChangeError, Progress};
 use openraft::ServerState;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;

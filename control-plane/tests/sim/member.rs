@@ -27,7 +27,7 @@ use mosec_scheduler::state::{Formats, Model, Proposal, Reply};
 use openraft::{BasicNode, Raft};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

@@ -10,7 +10,7 @@ use mosec_api::proto::Phase;
 use mosec_tests::{Cluster, Options, TIMEOUT};
 use mosec_types::PipelineName;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 use tonic::{Code, Status};
 

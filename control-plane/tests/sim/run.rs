@@ -10,7 +10,7 @@ use mosec_control_plane::{Config, RaftTiming};
 use mosec_scheduler::state::Formats;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::Instant;
 
 use crate::client::{Client, ClientErrors, Recorder, view_of};

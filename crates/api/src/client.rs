@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, select_ok};
 use mosec_tls::{Identity, LiveIdentity};
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom as _;
 use tokio::net::TcpStream;
 use tokio::time::Instant;

@@ -12,7 +12,7 @@ use mosec_types::peers::Peers;
 use mosec_types::reach::Transport;
 use mosec_types::worker::TemplateStatus;
 use mosec_types::{Capacity, Incarnation, NodeId, StageKey, Unreachable, WorkerStatus};
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;

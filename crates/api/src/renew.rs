@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::BoxFuture;
 use mosec_tls::{ClusterCa, Identity, LiveIdentity, OutOfDate, PendingKey, Renewal, TlsError, Validity};
 use mosec_types::text::with_causes;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 

@@ -304,8 +304,8 @@ fn words_of(bytes: &[u8; DESCRIPTOR_BYTES]) -> Words {
 
 fn bytes_of(words: &Words) -> [u8; DESCRIPTOR_BYTES] {
     let mut bytes = [0; DESCRIPTOR_BYTES];
-    for (chunk, word) in bytes.chunks_exact_mut(8).zip(words) {
-        chunk.copy_from_slice(&word.to_ne_bytes());
+    for (chunk, word) in bytes.as_chunks_mut().0.iter_mut().zip(words) {
+        *chunk = word.to_ne_bytes();
     }
     bytes
 }

@@ -1,7 +1,7 @@
 //! Secrets of API keys, which clients send to gateways.
 
 use mosec_types::KeyHash;
-use rand::Rng as _;
+use rand::RngExt as _;
 use ring::digest;
 
 /// Prefix of all generated keys, so that secret scanners can detect them.

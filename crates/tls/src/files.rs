@@ -5,7 +5,7 @@ use std::path::Path;
 
 use hex::FromHex as _;
 use mosec_files::{durable, text};
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use crate::error::TlsError;
 

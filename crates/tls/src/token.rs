@@ -5,7 +5,7 @@ use std::path::Path;
 use std::str::FromStr;
 
 use hex::FromHex as _;
-use rand::Rng as _;
+use rand::RngExt as _;
 use ring::digest;
 
 use crate::error::TlsError;

@@ -49,7 +49,7 @@ impl Router {
             .filter(|it| it.phase.is_rollout() && it.phase.accepts_requests());
         let revisions = BTreeSet::from_iter(unfinished.map(|it| it.revision));
         if revisions.is_empty() {
-            return std::future::pending().await;
+            std::future::pending::<()>().await;
         }
         let table = self.routes.load_full();
         let mut stages = table.first_stages();

@@ -12,7 +12,7 @@ use mosec_types::ErrorCode;
 use mosec_types::spec::Batching;
 use mosec_types::topology::Node;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 

@@ -16,6 +16,8 @@ from kit import ROOT
 
 HERE = Path(__file__).parent
 STUBS = ROOT / "target/macos/stubs"
+# See requirements/macos.conda.
+OLDER_RUST = "--ignore-rust-version"
 SYMBOLS = {name: set(text.split()) for name, text in tomllib.loads((HERE / "symbols.toml").read_text()).items()}
 
 
@@ -49,7 +51,7 @@ def extension(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     # With the features of the tests, both builds share the results of build scripts.
     features = "--features=extension-module,shared-with-tests"
     write_stubs()
-    run("maturin", "build", "--profile=dev", features, "--compression-method=stored", "--out", out)
+    run("maturin", "build", "--profile=dev", features, OLDER_RUST, "--compression-method=stored", "--out", out)
     [wheel] = out.glob("*-cp311-abi3-macosx_11_0_arm64.whl")
     with zipfile.ZipFile(wheel) as archive:
         yield Path(archive.extract("mosec/_native.abi3.so", out))
@@ -64,7 +66,7 @@ def symbols(extension: Path, *options: str) -> set[str]:
 def test_the_workspace_and_its_tests_compile_without_warnings() -> None:
     packages = os.environ.get("MOSEC_TEST_PACKAGE", "").split()
     scope = [f"--package={package}" for package in packages] or ["--workspace"]
-    output = run("cargo", "check", *scope, "--all-targets", "--locked", "--keep-going", "--quiet")
+    output = run("cargo", "check", *scope, "--all-targets", "--locked", "--keep-going", "--quiet", OLDER_RUST)
     assert "warning" not in output, output
 
 

@@ -13,7 +13,7 @@ use mosec_tests::{
     open_files, private_memory, process_exists, services,
 };
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::task::JoinSet;
 
 /// Duration of the load while processes are killed. `MOSEC_SOAK_SECONDS` overrides it.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use mosec_api::proto;
 use mosec_types::NodeId;
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 

@@ -178,7 +178,6 @@ fn restore(formats: Formats, meta: &SnapshotMeta, state: &[u8]) -> Result<State,
 }
 
 /// Converts the result of blocking work for openraft. `error` adds the name of the failed operation.
-#[expect(clippy::result_large_err, reason = "openraft's own error")]
 fn to_storage_result<T>(
     done: Result<Result<T, AnyError>, AnyError>,
     error: impl FnOnce(AnyError) -> StorageIOError,

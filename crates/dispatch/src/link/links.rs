@@ -9,7 +9,7 @@ use mosec_link::LinkError;
 use mosec_link::transport::{Connection, FrameSender, QuicConnector};
 use mosec_types::topology::{Node, NodeHealth};
 use mosec_types::{NodeId, Topology};
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

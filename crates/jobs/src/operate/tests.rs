@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 use crate::sql::params;

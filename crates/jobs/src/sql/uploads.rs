@@ -84,7 +84,7 @@ fn replace_parameter(sql: &str, number: usize, replacement: &str) -> String {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{RngCore as _, SeedableRng as _};
+    use rand::{Rng as _, SeedableRng as _};
 
     use super::*;
     use crate::testing::each_store;

@@ -432,7 +432,7 @@ impl Header {
     pub(crate) fn payload_ranges(&self, table: &[u8]) -> Result<Vec<Range<usize>>, FrameError> {
         let mut end = table.len();
         let mut ranges = Vec::with_capacity(self.items);
-        for row in table.chunks_exact(ITEM_BYTES) {
+        for row in table.as_chunks::<ITEM_BYTES>().0 {
             // The sizes come after the ID and the remaining time.
             let mut sizes = FieldReader(&row[16..]);
             let (payload_bytes, headers_bytes) = (sizes.u32()? as usize, sizes.u32()? as usize);
@@ -508,7 +508,7 @@ fn decode_items(count: usize, body: &Bytes, slices: Vec<Option<Slice>>) -> Resul
     let mut payloads = Payloads::new(body, table.len());
     let mut slices = slices.into_iter();
     let mut items = Vec::with_capacity(count);
-    for row in table.chunks_exact(ITEM_BYTES) {
+    for row in table.as_chunks::<ITEM_BYTES>().0 {
         let mut fields = FieldReader(row);
         let (id, remaining) = (RequestId(fields.u64()?), Duration::from_micros(fields.u64()?));
         let (payload_bytes, headers_bytes) = (fields.u32()?, fields.u32()?);
@@ -532,7 +532,7 @@ fn decode_items(count: usize, body: &Bytes, slices: Vec<Option<Slice>>) -> Resul
 
 fn decode_responses(count: usize, body: &Bytes) -> Result<Vec<ItemResponse>, FrameError> {
     let table = body.get(..count * RESPONSE_BYTES).ok_or(FrameError::Truncated)?;
-    let rows = || table.chunks_exact(RESPONSE_BYTES);
+    let rows = || table.as_chunks::<RESPONSE_BYTES>().0.iter();
     let span_count: usize = rows()
         .map(|row| usize::from(u16::from_le_bytes([row[10], row[11]])))
         .sum();

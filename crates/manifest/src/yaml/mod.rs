@@ -321,6 +321,18 @@ mod tests {
     }
 
     #[test]
+    fn unusual_numbers_keep_the_types_of_earlier_releases() {
+        for (written, expected) in [
+            ("!str 5", "\"5\""),
+            ("0X1F", "\"0X1F\""),
+            ("99999999999999999999", "the number 99999999999999999999"),
+        ] {
+            let (tree, _) = Node::parse(written).unwrap();
+            assert_eq!(tree.value.describe(), expected);
+        }
+    }
+
+    #[test]
     fn anchors_and_merge_keys_are_resolved() {
         let (tree, _) = Node::parse("base: &base\n  n: 1\nuse:\n  <<: *base\n  m: 2\n").unwrap();
         assert_eq!(tree.closest_node("use.n").value.describe(), "the number 1");

@@ -130,7 +130,7 @@ mod tests {
     use mosec_types::spec::JobSpec;
     use rand::rngs::StdRng;
     use rand::seq::SliceRandom as _;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     use super::*;
     use crate::fixtures::{gpu_stage, job_report, pipeline};

@@ -71,7 +71,7 @@ mod tests {
 
     use mosec_types::key_use::{KeyShare, LimitUse, WHOLE};
     use rand::rngs::SmallRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     use super::*;
 

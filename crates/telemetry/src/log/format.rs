@@ -171,7 +171,7 @@ mod tests {
 
     fn log_output<F>(format: F, log: impl FnOnce()) -> String
     where
-        F: for<'a> FormatEvent<tracing_subscriber::Registry, tracing_subscriber::fmt::format::DefaultFields>
+        F: FormatEvent<tracing_subscriber::Registry, tracing_subscriber::fmt::format::DefaultFields>
             + Send
             + Sync
             + 'static,

@@ -137,7 +137,7 @@ fn weigh(route: &Route, claim: &Claim, status: u16, failure: Option<Failure>) ->
 async fn copy_progress(context: &JobContext, store: &Store, claim: &Claim) -> Infallible {
     if claim.batch.is_some() {
         // Clients cannot ask for the status of a line.
-        return std::future::pending().await;
+        std::future::pending::<()>().await;
     }
     let mut is_running = false;
     loop {

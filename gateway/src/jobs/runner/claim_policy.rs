@@ -299,7 +299,7 @@ fn is_within(event: Option<Instant>, time: Duration, now: Instant) -> bool {
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     use super::*;
 

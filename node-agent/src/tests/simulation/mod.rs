@@ -7,7 +7,7 @@ mod network;
 mod workload;
 
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use self::cluster::Kind::{Calls, Chain, Clients, Jobs};
 use self::cluster::{Cluster, Kind, Report, Sender, Shape};

@@ -1,6 +1,6 @@
 //! Random requests, and their latencies in one ideal queue.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::SmallRng;
 
 use super::cluster::{MAX_WAIT, Shape};

@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use mosec_tests::{Cluster, Options, TIMEOUT};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::{expect_success, is_long, manifest, send, set_file, wait_for, with_gpus};
 use crate::fixtures::pair_on_two_nodes;

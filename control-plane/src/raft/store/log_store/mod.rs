@@ -336,12 +336,10 @@ fn to_index_range(bounds: &impl RangeBounds<u64>) -> Range<u64> {
     start..end
 }
 
-#[expect(clippy::result_large_err, reason = "openraft's own error")]
 fn encode_record<T: Serialize>(value: &T, subject: ErrorSubject<MemberId>) -> Result<Vec<u8>, StorageError> {
     map_encode_error(codec::encode(value), subject)
 }
 
-#[expect(clippy::result_large_err, reason = "openraft's own error")]
 fn map_encode_error(
     record: Result<Vec<u8>, CodecError>,
     subject: ErrorSubject<MemberId>,

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use mosec_types::{ErrorCode, StageIndex, StageKey};
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 

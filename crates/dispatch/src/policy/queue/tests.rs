@@ -4,7 +4,7 @@ use bytes::Bytes;
 use mosec_types::spec::Batching;
 use mosec_types::{AffinityKey, ErrorCode, StageIndex};
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::oneshot;
 
 use super::*;

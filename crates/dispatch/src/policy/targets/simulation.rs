@@ -8,7 +8,7 @@ use mosec_link::Window;
 use mosec_types::spec::Batching;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::Instant;
 
 use super::{TargetId, Targets};

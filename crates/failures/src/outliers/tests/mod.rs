@@ -10,7 +10,7 @@ use mosec_types::AffinityKey;
 use mosec_types::RequestId;
 use mosec_types::peers::Peers;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 

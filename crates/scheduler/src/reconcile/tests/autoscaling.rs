@@ -1,7 +1,7 @@
 use mosec_types::PipelineSpec;
 use mosec_types::topology::Activity;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::simulation::{Simulation, on_demand};
 use crate::fixtures::{

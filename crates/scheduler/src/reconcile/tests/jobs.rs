@@ -4,7 +4,7 @@ use mosec_types::PipelineSpec;
 use mosec_types::spec::JobSpec;
 use mosec_types::topology::Activity::{Active, Starting, Stopped, Stopping};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::autoscaling::autoscaled;
 use super::simulation::{Simulation, on_demand};

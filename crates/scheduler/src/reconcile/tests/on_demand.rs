@@ -5,7 +5,7 @@ use mosec_types::spec::ModelFiles;
 use mosec_types::topology::Activity::{Active, Failed, Starting, Stopped, Stopping};
 use mosec_types::topology::Phase;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::simulation::{START_TIME, Simulation, on_demand};
 use crate::fixtures::{deploy, gpu_stage, node_id, node_with_gpus, origin, pipeline, register, with_canary};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use mosec_types::PipelineSpec;
 use mosec_types::topology::Placement;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::network::{ANY, FAR_GATEWAY, GATEWAY};
 use super::oracle::{Oracle, Use};

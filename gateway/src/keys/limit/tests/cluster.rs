@@ -1,7 +1,7 @@
 //! Runs one key at several gateways in virtual time, with the grants of the leader.
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 
