@@ -119,7 +119,7 @@ pub(super) async fn without_token(api: &Api, previous: &Certificate) -> Result<C
 ///
 /// # Errors
 /// Returns an error if `old` is revoked, or if another key has replaced it.
-pub(crate) fn successor(model: &Model, old: &CertificateRecord) -> Result<CertificateRecord, Refusal> {
+pub(super) fn successor(model: &Model, old: &CertificateRecord) -> Result<CertificateRecord, Refusal> {
     let next = CertificateRecord {
         renewals: old.renewals.saturating_add(1),
         ..old.clone()

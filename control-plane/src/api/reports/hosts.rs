@@ -13,7 +13,6 @@ use mosec_types::host::HostReport;
 use mosec_types::units::to_millis;
 use tonic::Request;
 
-use crate::api::credentials::readmit;
 use crate::api::forward::Failure;
 use crate::api::{Api, invalid};
 
@@ -43,7 +42,7 @@ pub(crate) async fn run(api: Api) {
 /// Reports the clock of a process that takes its certificate for out of date, and so cannot reach the leader.
 pub(crate) async fn report_locked_out(api: &Api, certificate: &Certificate, clock_unix_ms: u64) {
     let (model, record) = (api.model.borrow().clone(), CertificateRecord::from(certificate));
-    if readmit::successor(&model, &record).is_err() {
+    if record.is_revoked(&model.trust) || !model.identities.is_newest(&record) {
         return;
     }
     let locked_out = proto::LockedOut {
