@@ -172,4 +172,4 @@ old-wheels: wheel-dev | target/releases/build ## build the releases that test-re
 # Builds of other sources start with a copy of the libraries that `wheel-dev` has compiled.
 target/releases/build target/install: | wheel-dev
 	@mkdir -p $@
-	@cd target && tar -c --format=posix --exclude='*mosec*' debug/.fingerprint debug/build $(addprefix debug/deps/*.,d rlib rmeta so) | tar -x -C ../$@
+	@cd target && tar -c --format=posix --exclude='*mosec*' debug/build | tar -x -C ../$@

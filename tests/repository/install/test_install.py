@@ -31,8 +31,8 @@ def run(*command, **options):
 
 
 def forget_crates(pattern):
-    for fingerprint in (ROOT / "target/install/debug/.fingerprint").glob(pattern):
-        shutil.rmtree(fingerprint)
+    for crate in (ROOT / "target/install/debug/build").glob(pattern):
+        shutil.rmtree(crate)
 
 
 def source_distribution(clone):
@@ -75,8 +75,8 @@ def test_pip_installs_the_package_and_all_commands(tmp_path, source):
     # Cargo takes the files of an archive as unchanged, because they are old. That is right after a build of the same
     # commit, except for the extension, which must find the commit in each source.
     commit = run("git", "rev-parse", "--short=8", "HEAD", cwd=clone)
-    built = ROOT / f"target/install/debug/.fingerprint/mosec-built-{commit}"
-    forget_crates("mosec-python-*" if built.exists() else "mosec*")
+    built = ROOT / f"target/install/debug/build/mosec-built-{commit}"
+    forget_crates("mosec-python" if built.exists() else "mosec*")
     run(venv / "bin/pip", "install", source(clone), cwd=tmp_path, env=os.environ | BUILD_OPTIONS)
     built.mkdir(exist_ok=True)
 
