@@ -105,7 +105,9 @@ def test_a_certificate_that_was_renewed_with_wrong_dates_is_named_until_it_is_re
         clock.set("+300d")
         agent.wait_for_log("certificate renewed")
         clock.set("+0")
-        assert "node agent-1 was renewed while a clock was ahead" in wait_for_warnings(cluster, "clock agent agent-1")
+        # Until the earlier reports of the agent no longer count, the warning is about its clock.
+        message = "node agent-1 was renewed while a clock was ahead"
+        cluster.wait_until(lambda: message in wait_for_warnings(cluster, "clock agent agent-1"), message)
         states = {each["name"]: each["state"] for each in cluster.json("identity", "list")}
         assert states["agent/agent-1"] == "not valid yet"
         cluster.mosectl("ca", "renew")
@@ -132,6 +134,8 @@ def test_a_leader_that_was_ahead_leaves_no_credential_that_works_too_long() -> N
         cluster.start_member(env=clock.env)
         cluster.wait_until_ready()
         tokens = {name: cluster.mosectl("token", "create", "--role=viewer", f"--name={name}") for name in ("ann", "bo")}
+        # The first estimate of the clock could otherwise come after the correction, and be from before it.
+        cluster.wait_until(lambda: any(it["clock_offset_ms"] == 0 for it in cluster.status()["hosts"]), "an estimate")
         clock.set("+30d")
         wait_for_warnings(cluster, "clock client mosectl")
         cluster.mosectl("revoke", "user/ann", "--force")
