@@ -2,7 +2,7 @@
 
 import shutil
 
-from host_warnings import pipeline, wait_for_metric, wait_for_warnings
+from host_warnings import pipeline, wait_for_metric, wait_for_warnings, wait_until_registered
 from kit import Cluster, Load, Process, call, free_address
 
 
@@ -23,6 +23,7 @@ def test_copies_are_named_and_disturb_no_request() -> None:
     with Cluster(members=3) as cluster:
         cluster.start()
         cluster.deploy(pipeline("p"))
+        wait_until_registered(cluster)
         (before,) = cluster.status()["nodes"]
         with Load(lambda url=cluster.url: call(f"{url}/p", 1)):
             agent = start_copy_of_agent(cluster)
