@@ -19,6 +19,7 @@ pub mod config;
 mod leader;
 mod metrics;
 mod old_names;
+#[expect(clippy::result_large_err, reason = "openraft's own errors")]
 pub mod raft;
 pub mod server;
 

@@ -339,6 +339,7 @@ pub struct Connection {
 type RpcError<E = openraft::error::Infallible> = RPCError<MemberId, BasicNode, RaftError<MemberId, E>>;
 
 impl Connection {
+    #[expect(clippy::result_large_err, reason = "openraft's own error")]
     async fn send<T: Send + 'static, E: std::error::Error + Send + 'static>(
         &self,
         action: RPCTypes,

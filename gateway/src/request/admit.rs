@@ -26,6 +26,7 @@ pub(crate) struct Admitted {
 /// # Errors
 ///
 /// Returns the reply if the request is rejected, or asks for one of the gateway's own pages.
+#[expect(clippy::result_large_err, reason = "the caller returns the reply as it is")]
 pub(crate) async fn admit(shared: &Shared, request: &mut Inbound) -> Result<Admitted, Reply> {
     let head = &request.head;
     let select_route = || shared.router.select_route(head.uri.path(), &head.headers);

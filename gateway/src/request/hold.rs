@@ -28,6 +28,7 @@ use crate::shared::Shared;
 /// # Errors
 ///
 /// Returns the reply if the request cannot wait any longer.
+#[expect(clippy::result_large_err, reason = "the caller returns the reply as it is")]
 pub(super) async fn until_active(
     shared: &Shared,
     route: Arc<Route>,

@@ -42,6 +42,7 @@ use crate::{access_log, pages};
 /// # Errors
 ///
 /// Returns the reply if the request is for no pipeline: an error, the list of models, a redirect, or another page.
+#[expect(clippy::result_large_err, reason = "the caller returns the reply as it is")]
 pub(super) async fn select(shared: &Shared, request: &mut Inbound) -> Result<Arc<Route>, Reply> {
     let is_requested = |path: &String| path == request.head.uri.path();
     if shared.router.routes.load().health_paths.iter().any(is_requested) {
