@@ -197,6 +197,7 @@ impl Args {
                 down_after: self.node_grace,
                 ..LeaseTiming::default()
             },
+            has_only_local_agents: false,
             bundles: BundleLimits {
                 max_bytes: self.max_bundle_bytes,
                 ..BundleLimits::default()

@@ -48,6 +48,8 @@ pub struct Config {
     pub keyring: Keyring,
     pub raft: RaftTiming,
     pub leases: LeaseTiming,
+    /// Whether all agents run in this process. Their earlier runs have then ended, whatever their leases say.
+    pub has_only_local_agents: bool,
     pub bundles: BundleLimits,
     /// Time limit for a revision to become healthy, unless the deployment sets another one.
     pub healthy_deadline: Duration,
@@ -142,6 +144,7 @@ impl Config {
             raft: RaftTiming::default(),
             leases: LeaseTiming::default(),
             bundles: BundleLimits::default(),
+            has_only_local_agents: false,
             healthy_deadline: DEFAULT_HEALTHY_DEADLINE,
             formats: Formats::BUILD,
         }

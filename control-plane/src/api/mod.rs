@@ -56,6 +56,7 @@ pub(crate) struct Api {
     pub(crate) leadership: Arc<SharedLeaderState>,
     pub(crate) watch_cache: Arc<WatchCache>,
     pub(crate) healthy_deadline: Duration,
+    pub(crate) has_only_local_agents: bool,
     /// Issues certificates. `None` on members without the key of the certificate authority.
     pub(crate) cert_issuer: Option<CertificateIssuer>,
     pub(crate) revocations: Revocations,

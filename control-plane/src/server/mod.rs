@@ -235,6 +235,7 @@ impl ControlPlane {
             leadership: leadership.clone(),
             watch_cache: watch_cache.clone(),
             healthy_deadline: config.healthy_deadline,
+            has_only_local_agents: config.has_only_local_agents,
             cert_issuer: config.cert_issuer.clone(),
             revocations: Revocations {
                 identity: identity.clone(),

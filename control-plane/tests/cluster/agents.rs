@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mosec_api::{ControlClient, HeartbeatError, Heartbeats, LogRequest, Registration};
+use mosec_api::{ControlClient, HeartbeatError, Heartbeats, LogRequest, Registration, proto};
+use mosec_control_plane::Config;
 use mosec_types::topology::NodeHealth::{Down, Suspect, Up};
 use mosec_types::topology::Phase;
 use mosec_types::{
@@ -14,7 +15,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::harness::{Cluster, HEARTBEAT_INTERVAL, TIMEOUT, Watch, pipeline};
+use crate::harness::{Cluster, HEARTBEAT_INTERVAL, LEASES, TIMEOUT, Watch, pipeline, register_request};
 
 /// A simulated agent without real workers.
 pub(crate) struct Agent {
@@ -32,6 +33,7 @@ impl Agent {
         let node = Registration {
             id: NodeId::new(name).unwrap(),
             incarnation: Incarnation(incarnation),
+            ended: None,
             address: format!("{name}:7443"),
             labels: BTreeMap::new(),
             capacity: Default::default(),
@@ -243,6 +245,43 @@ async fn a_node_keeps_its_lease_when_the_leader_changes() {
         "the node must not become suspect"
     );
     agent.stop().await;
+}
+
+/// Stopping and starting a simulated agent with the same incarnation only replaces its stream of heartbeats.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_cannot_take_a_node_between_two_streams_of_heartbeats() {
+    for has_election in [false, true] {
+        let slow_leases = |config: &mut Config| config.leases.suspect_after = TIMEOUT;
+        let mut cluster = Cluster::start_with(1, None, slow_leases).await;
+        let client = cluster.client(&[1]);
+        let original = Agent::start(&client, "a", 1);
+        let last_contact = async || client.status().await.ok()?.nodes.first()?.last_contact_ms;
+        crate::harness::wait_for("a heartbeat", last_contact).await;
+        original.stop().await;
+        if has_election {
+            cluster.stop(1).await;
+            cluster.restart(1).await;
+            client.status().await.unwrap();
+        }
+        let copy = Agent::start(&client, "a", 2);
+        let mut watch = Watch::new(&client);
+        let taken = watch.wait_for_node("a", |node| node.incarnation == Incarnation(2));
+        assert!(tokio::time::timeout(LEASES.takeover_grace, taken).await.is_err());
+        let original = Agent::start(&client, "a", 1);
+        let result = tokio::time::timeout(TIMEOUT, copy.task).await.unwrap().unwrap();
+        assert!(matches!(result, Err(HeartbeatError::Copy(_))), "{result:?}");
+
+        // A restart that names the ended run does not wait for the lease.
+        original.stop().await;
+        let restart = proto::RegisterNodeRequest {
+            incarnation: 3,
+            ended_incarnation: Some(1),
+            ..register_request("a")
+        };
+        let mut service = cluster.service(1, None);
+        let registered = tokio::time::timeout(TIMEOUT / 2, service.register_node(restart)).await;
+        registered.unwrap().unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

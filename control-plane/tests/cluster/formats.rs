@@ -59,6 +59,7 @@ fn registration(name: &str) -> Registration {
     Registration {
         id: NodeId::new(name).unwrap(),
         incarnation: Incarnation(1),
+        ended: None,
         address: "127.0.0.1:7443".into(),
         labels: BTreeMap::new(),
         capacity: Capacity::default(),

@@ -147,6 +147,7 @@ fn start_agent(
     let registration = Registration {
         id: node_id(number),
         incarnation: Incarnation(1),
+        ended: None,
         address: format!("10.0.0.1:{}", 1000 + number),
         labels: BTreeMap::new(),
         capacity: Default::default(),

@@ -39,6 +39,7 @@ impl Agent {
             node: Registration {
                 id: id.clone(),
                 incarnation: Incarnation(1),
+                ended: None,
                 address: "host:7443".into(),
                 labels: BTreeMap::new(),
                 capacity: Default::default(),

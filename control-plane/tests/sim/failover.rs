@@ -47,11 +47,11 @@ async fn time_until_write(cluster: &Cluster, leader: u64, number: u64) -> Durati
         .filter(|&member| member != leader)
         .map(|member| cluster.service(member).unwrap())
         .collect();
-    for incarnation in 1.. {
+    loop {
         for service in &services {
             let request = proto::RegisterNodeRequest {
                 id: format!("n{number}"),
-                incarnation,
+                incarnation: 1,
                 address: "host:7443".into(),
                 labels: Default::default(),
                 ..Default::default()
@@ -63,7 +63,6 @@ async fn time_until_write(cluster: &Cluster, leader: u64, number: u64) -> Durati
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
-    unreachable!("the loop only ends with a successful write")
 }
 
 /// Formats the report with a histogram, with one bar per quarter of a second.

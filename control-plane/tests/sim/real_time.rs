@@ -213,8 +213,8 @@ impl Client {
             65..75 => self.set_traffic(pipeline),
             75..81 => Action::Delete { pipeline },
             _ => Action::Register {
-                node: self.name("node"),
-                incarnation: self.rng.random_range(1..30),
+                node: format!("{}-{}", self.name("node"), self.rng.random_range(0..15)),
+                incarnation: self.rng.random_range(1..=2),
             },
         }
     }
@@ -282,6 +282,8 @@ impl Client {
                 let request = proto::RegisterNodeRequest {
                     id: node.clone(),
                     incarnation: *incarnation,
+                    // Otherwise, the call would wait for a lease.
+                    ended_incarnation: Some(1),
                     address: "host:7443".into(),
                     labels: Default::default(),
                     ..Default::default()

@@ -36,6 +36,8 @@ const MAX_ERRORS_BYTES: usize = 2 * 1024 * 1024;
 pub struct Registration {
     pub id: NodeId,
     pub incarnation: Incarnation,
+    /// An earlier run that has certainly ended, so that the leader need not wait for its lease.
+    pub ended: Option<Incarnation>,
     /// Address (`host:port`) at which gateways and other nodes connect to this node.
     pub address: String,
     pub labels: BTreeMap<String, String>,
@@ -47,6 +49,7 @@ impl From<&Registration> for proto::RegisterNodeRequest {
         Self {
             id: node.id.to_string(),
             incarnation: node.incarnation.0,
+            ended_incarnation: node.ended.map(|ended| ended.0),
             address: node.address.clone(),
             labels: node.labels.clone(),
             capacity: Some((&node.capacity).into()),

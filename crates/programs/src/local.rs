@@ -159,6 +159,7 @@ impl LocalCluster {
             identity_source: Some(source("control-plane")),
             keyring: options.keyring.clone(),
             raft: RAFT,
+            has_only_local_agents: true,
             // The user who deploys also owns this cluster, so `--max-bundle-size` is the only limit to raise.
             bundles: BundleLimits {
                 max_bytes: mosec_bundle::MAX_BYTES,

@@ -143,6 +143,7 @@ impl Service {
         let node = Registration {
             id: options.config.node.clone(),
             incarnation,
+            ended: data_dir.as_ref().and_then(|dir| dir.replace_run(incarnation)),
             address,
             labels: options.labels,
             capacity: options.capacity,
@@ -344,7 +345,7 @@ impl Service {
         tasks.close();
         tasks.wait().await;
         match heartbeat_task.await.context("the heartbeat task failed")? {
-            // A copy that kept trying would get the node after an election, before the first heartbeat of the original.
+            // A copy that kept trying would get the node as soon as the original restarts or pauses.
             Err(copy @ HeartbeatError::Copy(_)) => return Err(copy).context(mosec_telemetry::NoRestart),
             result => result.context("the lease was lost")?,
         }

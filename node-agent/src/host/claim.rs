@@ -1,12 +1,14 @@
 //! Resources of the host that only one agent can use: ports and a data directory.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
 use mosec_link::transport::LinkSocket;
 use mosec_telemetry::{Admin, MetricsRegistry};
+use mosec_types::Incarnation;
 
 /// Name of the file that is locked while an agent uses its data directory.
 const LOCK_FILE: &str = "lock";
@@ -28,7 +30,7 @@ pub struct HostResources {
 /// A data directory, which this process has locked until this value is dropped.
 pub(crate) struct DataDir {
     pub(crate) path: PathBuf,
-    _lock: File,
+    lock: File,
 }
 
 impl HostResources {
@@ -81,7 +83,20 @@ impl DataDir {
         let lock = mosec_files::lock::try_lock(&path.join(LOCK_FILE))?.with_context(|| {
             format!("the data directory {dir} is in use by another node agent: set a different --data-dir for each agent")
         })?;
-        Ok(Self { path, _lock: lock })
+        Ok(Self { path, lock })
+    }
+
+    /// Records that the run `incarnation` holds the lock. Returns the run that held it before, which has therefore ended.
+    ///
+    /// Returns `None` after a reboot and in a copy of the directory, where that run may continue on another host.
+    pub(crate) fn replace_run(&self, incarnation: Incarnation) -> Option<Incarnation> {
+        let (boot, file) = (mosec_os::host::boot_id()?, self.lock.metadata().ok()?);
+        let lock_id = format!("{} {} {} ", boot.trim(), file.dev(), file.ino());
+        let path = self.path.join(LOCK_FILE);
+        let record = fs::read_to_string(&path).unwrap_or_default();
+        // Without the record, the next run only has to wait for the lease of this one.
+        let _ = fs::write(&path, format!("{lock_id}{}", incarnation.0));
+        record.strip_prefix(&lock_id)?.parse().ok().map(Incarnation)
     }
 }
 
@@ -117,6 +132,19 @@ mod tests {
             (advertised(None, "0.0.0.0:7443"), advertised(None, "[::]:7443")),
             (None, None)
         );
+    }
+
+    #[test]
+    fn only_the_same_lock_shows_that_a_run_has_ended() {
+        let root = tempfile::tempdir().unwrap();
+        let (original, copy) = (root.path().join("original"), root.path().join("copy"));
+        let start = |dir: &PathBuf, run| DataDir::lock(dir.clone()).unwrap().replace_run(Incarnation(run));
+        assert_eq!(start(&original, 100), None);
+        assert_eq!(start(&original, 2), Some(Incarnation(100)));
+        fs::create_dir(&copy).unwrap();
+        fs::copy(original.join(LOCK_FILE), copy.join(LOCK_FILE)).unwrap();
+        assert_eq!(start(&copy, 3), None);
+        assert_eq!(start(&original, 4), Some(Incarnation(2)));
     }
 
     #[tokio::test]

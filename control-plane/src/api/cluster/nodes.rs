@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use mosec_api::{port_of, proto};
+use mosec_scheduler::reports::lease::Liveness;
 use mosec_scheduler::state::Command;
 use mosec_tls::Role;
 use mosec_types::resources::MAX_GPUS;
+use mosec_types::topology::Node;
 use mosec_types::{Capacity, Incarnation, NodeId};
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
@@ -28,11 +30,15 @@ pub(crate) async fn register(
     request: Request<proto::RegisterNodeRequest>,
 ) -> Result<Response<proto::RegisterNodeResponse>, Status> {
     let command = parse_registration(request.get_ref())?;
-    if let Command::RegisterNode { id, incarnation, .. } = &command {
-        access::check_node(access::allowed_node(&request).as_ref(), id)?;
-        reject_copy(api, id, *incarnation, &sender_host(&request)).await?;
-    }
+    let (allowed_node, host) = (access::allowed_node(&request), sender_host(&request));
+    let ended = request.get_ref().ended_incarnation.map(Incarnation);
     let register = async {
+        if let Command::RegisterNode { id, incarnation, .. } = &command {
+            access::check_node(allowed_node.as_ref(), id)?;
+            if !api.has_only_local_agents {
+                reject_copy(api, id, *incarnation, ended, &host).await?;
+            }
+        }
         let version = version_of(check_reply(api.handle.register(command).await?)?)?;
         Ok(proto::RegisterNodeResponse { version })
     };
@@ -40,24 +46,43 @@ pub(crate) async fn register(
         .await
 }
 
-/// Returns an error if an earlier run of the agent sends another heartbeat, so that a cloned host cannot take its node.
-async fn reject_copy(api: &Api, node: &NodeId, incarnation: Incarnation, host: &str) -> Result<(), Status> {
+/// Waits until the earlier run of an agent has stopped, unless it is the one that has `ended`. Returns an error if that run
+/// sends another heartbeat, so that a cloned host cannot take its node.
+async fn reject_copy(
+    api: &Api,
+    node: &NodeId,
+    incarnation: Incarnation,
+    ended: Option<Incarnation>,
+    host: &str,
+) -> Result<(), Failure> {
     let start = Instant::now().into_std();
+    let is_earlier_run = |known: &&Node| known.incarnation < incarnation && Some(known.incarnation) != ended;
+    let mut is_waiting = false;
     loop {
-        let now = Instant::now().into_std();
-        let heartbeat = (api.leadership).read(|state| state.leases.earlier_run(node, incarnation, now));
-        match heartbeat.flatten() {
-            None => return Ok(()),
-            Some(time) if time <= start => sleep(COPY_CHECK_INTERVAL).await,
-            Some(_) => {
+        let (model, now) = (api.model.borrow().clone(), Instant::now().into_std());
+        let earlier = model.nodes.get(node).filter(is_earlier_run);
+        let liveness = api.leadership.read(|state| {
+            earlier.map_or(Liveness::Stopped, |known| {
+                state.leases.liveness(known, start, now)
+            })
+        });
+        match liveness {
+            Some(Liveness::Stopped) => return Ok(()),
+            Some(Liveness::Running) => {
                 tracing::warn!(%node, host, "ignoring a copy of an agent: stop it");
                 (api.leadership)
                     .modify(|state| state.hosts.record_copy(Role::Agent, node.as_str(), host, now));
-                return Err(Status::already_exists(format!(
-                    "another agent runs as node {node}"
-                )));
+                return Err(Status::already_exists(format!("another agent runs as node {node}")).into());
             }
+            Some(Liveness::Unknown) if is_waiting => {}
+            Some(Liveness::Unknown) => {
+                tracing::info!(%node, host, "waiting for the lease of an earlier run of the agent");
+                is_waiting = true;
+            }
+            // This fails on a follower. A new leader is about to grant the leases.
+            None => api.handle.read_barrier().await?,
         }
+        sleep(COPY_CHECK_INTERVAL).await;
     }
 }
 

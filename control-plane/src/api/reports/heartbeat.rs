@@ -82,14 +82,6 @@ impl HeartbeatResponder {
     }
 }
 
-impl Drop for HeartbeatResponder {
-    fn drop(&mut self) {
-        if let Some((node, _)) = &self.accepted {
-            self.api.leadership.modify(|state| state.leases.disconnect(node));
-        }
-    }
-}
-
 impl Api {
     fn acknowledge(&self, node: &NodeId, seq: u64, prepare: Vec<StageKey>) -> proto::HeartbeatAck {
         proto::HeartbeatAck {

@@ -17,11 +17,6 @@ def pipeline(name: str, replicas: int = 1, **settings: Any) -> dict[str, Any]:
     return {"pipeline": name, "source": ROOT / "tests/support/services", "stages": [stage], "routes": [route]}
 
 
-def wait_until_registered(cluster: Cluster) -> None:
-    """In a new cluster, agents register a second time to record their build. A copy could take a node meanwhile."""
-    cluster.wait_until(lambda: all(node["build"] for node in cluster.status()["nodes"]), "the builds of the nodes")
-
-
 def wait_for_warnings(cluster: Cluster, *expected: str, **options: Any) -> str:
     """Waits until the status has exactly these warnings, as `KIND ROLE NAME`. Returns its text."""
 

@@ -1,9 +1,10 @@
 """Starts agents and gateways with the identity of one that runs."""
 
 import shutil
+import signal
 
-from host_warnings import pipeline, wait_for_metric, wait_for_warnings, wait_until_registered
-from kit import Cluster, Load, Process, call, free_address
+from host_warnings import pipeline, wait_for_metric, wait_for_warnings
+from kit import Cluster, Load, Process, call, fetch, free_address
 
 
 def copy_identity(cluster: Cluster, name: str) -> str:
@@ -23,7 +24,6 @@ def test_copies_are_named_and_disturb_no_request() -> None:
     with Cluster(members=3) as cluster:
         cluster.start()
         cluster.deploy(pipeline("p"))
-        wait_until_registered(cluster)
         (before,) = cluster.status()["nodes"]
         with Load(lambda url=cluster.url: call(f"{url}/p", 1)):
             agent = start_copy_of_agent(cluster)
@@ -36,6 +36,43 @@ def test_copies_are_named_and_disturb_no_request() -> None:
         (after,) = cluster.status()["nodes"]
         assert after["incarnation"] == before["incarnation"]
         wait_for_warnings(cluster, "copy agent agent-1")
+
+
+def test_a_copy_that_reaches_a_new_leader_first_does_not_get_the_node() -> None:
+    with Cluster() as cluster:
+        cluster.start_agent(1, "--data-dir=original")
+        cluster.start(agents=0, gateways=0)
+        (before,) = cluster.status()["nodes"]
+        shutil.copytree(cluster.directory / "original", cluster.directory / "copy", symlinks=True)
+        cluster.kill("member-1")
+        original = cluster.daemons["agent-1"]
+        original.process.send_signal(signal.SIGSTOP)
+        try:
+            copy = cluster.start_agent(2, copy_identity(cluster, "agent-1"), "--data-dir=copy")
+            cluster.wait_until(lambda: fetch(f"{cluster.agent_url(2)}/metrics"), "the copy", ignore=(OSError,))
+            member = cluster.start_member()
+            member.wait_for_log("waiting for the lease of an earlier run")
+        finally:
+            original.process.send_signal(signal.SIGCONT)
+        assert "another agent runs as node agent-1" in copy.result(2)
+        assert cluster.status()["nodes"][0]["incarnation"] == before["incarnation"]
+        original.assert_running()
+
+
+def test_a_restart_with_its_data_directory_does_not_wait_for_a_lease() -> None:
+    with Cluster() as cluster:
+        cluster.start_agent(1, "--data-dir=data")
+        cluster.start(agents=0, gateways=0)
+        cluster.kill("agent-1")
+        cluster.start_agent(1, "--data-dir=data").wait_for_log("node registered")
+        assert "waiting for the lease" not in cluster.daemons["member-1"].output
+
+
+def test_a_restart_of_up_does_not_wait_for_a_lease() -> None:
+    with Cluster() as cluster:
+        cluster.up()
+        cluster.kill("up")
+        assert "waiting for the lease" not in cluster.up("--log-level=info").output
 
 
 def test_an_unfinished_renewal_is_no_copy() -> None:

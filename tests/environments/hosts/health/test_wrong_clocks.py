@@ -3,7 +3,7 @@
 import shutil
 
 import pytest
-from host_warnings import false_clock, pipeline, wait_for_metric, wait_for_warnings, wait_until_registered
+from host_warnings import false_clock, pipeline, wait_for_metric, wait_for_warnings
 from kit import Clock, Cluster, Response, call, fetch
 
 pytestmark = pytest.mark.skipif(not Clock.library(), reason="needs libfaketime")
@@ -72,7 +72,6 @@ def test_an_agent_serves_again_after_its_clock_was_set_back(flags: list[str]) ->
 def test_of_two_agents_with_one_name_the_second_exits_whatever_its_clock(offset: str, code: int) -> None:
     with Cluster() as cluster:
         cluster.start(gateways=0)
-        wait_until_registered(cluster)
         second = cluster.start_agent(2, "--identity=agent-1-identity", env=false_clock(cluster, offset))
         assert "give each agent its own name" in second.result(code)
         cluster.daemons["agent-1"].assert_running()

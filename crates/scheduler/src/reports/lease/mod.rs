@@ -51,8 +51,6 @@ pub struct Lease {
     pub incarnation: Incarnation,
     /// Time of the last heartbeat received by this leader.
     pub last_heartbeat: Option<Instant>,
-    /// Whether the stream of that heartbeat has ended.
-    is_disconnected: bool,
     /// Start of the lease, used until the first heartbeat arrives.
     granted: Instant,
     pub workers: Vec<WorkerStatus>,
@@ -88,7 +86,6 @@ impl Lease {
         Self {
             incarnation,
             last_heartbeat: None,
-            is_disconnected: false,
             granted,
             workers: Vec::new(),
             settings: AgentSettings::default(),
@@ -121,6 +118,15 @@ impl Lease {
 pub enum LeaseError {
     NotRegistered,
     Stale,
+}
+
+/// The state of the agent that holds a lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Liveness {
+    Running,
+    Stopped,
+    /// Its next heartbeat, or the end of its lease, decides.
+    Unknown,
 }
 
 /// The leases of all nodes, kept by one leader.
@@ -212,7 +218,6 @@ impl Leases {
             }
         }
         lease.last_heartbeat = Some(now);
-        lease.is_disconnected = false;
         lease.granted = now;
         lease.workers = workers;
         lease.settings = AgentSettings::default();
@@ -236,18 +241,21 @@ impl Leases {
         }
     }
 
-    /// Records that a stream of heartbeats has ended. The lease stays, because the agent may open another one.
-    pub fn disconnect(&mut self, node: &NodeId) {
-        if let Some(lease) = self.leases.get_mut(node) {
-            lease.is_disconnected = true;
+    /// Returns whether the registered run of `node` still runs, for another run that has waited for the node `since` then.
+    ///
+    /// Only an expired lease shows that a run has stopped, because agents also close their streams to open new ones.
+    pub fn liveness(&self, node: &Node, since: Instant, now: Instant) -> Liveness {
+        // A node gets its lease shortly after its registration.
+        let Some(lease) = self.get(node) else {
+            return Liveness::Unknown;
+        };
+        if lease.last_heartbeat.is_some_and(|heartbeat| heartbeat > since) {
+            Liveness::Running
+        } else if self.health(lease, node.health, now) == NodeHealth::Up {
+            Liveness::Unknown
+        } else {
+            Liveness::Stopped
         }
-    }
-
-    /// Returns the last heartbeat of a run before `incarnation`, if that run may still be sending them.
-    pub fn earlier_run(&self, node: &NodeId, incarnation: Incarnation, now: Instant) -> Option<Instant> {
-        let lease = self.leases.get(node)?;
-        let may_run = lease.incarnation < incarnation && !lease.is_disconnected && self.is_fresh(lease, now);
-        lease.last_heartbeat.filter(|_| may_run)
     }
 
     /// Returns the nodes that lack features of this build, with these features.

@@ -102,6 +102,25 @@ fn lease_starts_with_the_registration() {
 }
 
 #[test]
+fn a_run_counts_as_stopped_only_when_its_lease_has_expired() {
+    let (host, start) = (up_node("a"), Instant::now());
+    let at = |seconds| start + seconds * SECOND;
+    let mut leases = Leases::take_over(LeaseTiming::default(), &nodes([host.clone()]), start);
+    // It may still be looking for the new leader.
+    assert_eq!(leases.liveness(&host, start, at(5)), Liveness::Unknown);
+    assert_eq!(leases.liveness(&host, start, at(6)), Liveness::Stopped);
+    let suspect = node("a", Suspect, &[]);
+    assert_eq!(leases.liveness(&suspect, start, start), Liveness::Stopped);
+
+    leases.renew(Some(&host), Incarnation(1), vec![], at(1)).unwrap();
+    assert_eq!(leases.liveness(&host, start, at(1)), Liveness::Running);
+    assert_eq!(leases.liveness(&suspect, at(2), at(2)), Liveness::Unknown);
+    assert_eq!(leases.liveness(&host, at(2), at(3)), Liveness::Unknown);
+    assert_eq!(leases.liveness(&host, at(2), at(4)), Liveness::Stopped);
+    assert_eq!(leases.liveness(&up_node("new"), start, at(9)), Liveness::Unknown);
+}
+
+#[test]
 fn only_the_current_incarnation_can_renew_a_lease() {
     let host = Node {
         incarnation: Incarnation(5),
