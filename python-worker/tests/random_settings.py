@@ -54,6 +54,8 @@ OF_WORKERS = {
 OF_ENGINES = {
     "engine": ["serve {port}", """serve {socket} --config '{"a": 1}'"""],
     "health": ["/health", "/ready"],
+    "health_contains": ["READY", ['"status": "ok"', "1"]],
+    "busy_status": [409, 503],
     "affinity": ["prompt", "header:X-User"],
     "sessions": ["cookie", "header:X-Session", "field:task_id"],
 } | dict.fromkeys(["strict_health", "trust_forwarded", "redirect_root", "include_usage", "sticky_responses"], FLAGS)

@@ -107,6 +107,7 @@ OF_WORKERS |= {"affinity": "header:x-tenant"}
 OF_ENGINES = {"command": "b {port}", "strip": "/v1", "health": "/b", "start_timeout": 7, "affinity": "prompt"}
 OF_ENGINES |= {"delivery": "retry", "strict_health": True, "trust_forwarded": True, "redirect_root": False}
 OF_ENGINES |= {"include_usage": True, "sticky_responses": True, "sessions": "cookie"}
+OF_ENGINES |= {"health_contains": "READY", "busy_status": 409}
 RANDOM_VALUES = random_settings.OF_STAGES | random_settings.OF_WORKERS | random_settings.OF_ENGINES
 
 

@@ -163,6 +163,8 @@ fn manifest_key(path: &str) -> String {
         (".class", ".worker"),
         (".engine.command", ".engine"),
         (".engine.health", ".health"),
+        (".engine.health_contains", ".health_contains"),
+        (".engine.busy_status", ".busy_status"),
         (".engine.start_timeout", ".start_timeout"),
     ];
     // The path may end with an index, as in `source.requirements[1]`.

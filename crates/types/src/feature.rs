@@ -241,6 +241,18 @@ features! {
         format: 6,
         is_needed_by: |spec| spec.stages.iter().any(|stage| stage.private_directory),
     },
+    /// [`EngineSpec::health_contains`].
+    HealthContains = Declaration {
+        name: "health_contains",
+        format: 6,
+        is_needed_by: |spec| engines(spec).any(|engine| !engine.health_contains.is_empty()),
+    },
+    /// [`EngineSpec::busy_status`].
+    BusyStatus = Declaration {
+        name: "busy_status",
+        format: 6,
+        is_needed_by: |spec| engines(spec).any(|engine| engine.busy_status.is_some()),
+    },
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.

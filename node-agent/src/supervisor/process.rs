@@ -57,6 +57,8 @@ const PRELOAD_REMARK: &str = " (`preload` needs a newer `mosec` package in this 
 /// Precedes all of them for a stage with `private_directory`. For an engine, it takes the place of the program.
 const DIRECTORY_REMARK: &str =
     " (`private_directory` needs a newer `mosec` package in this Python interpreter)";
+/// Takes the place of the program of an engine with `health_contains`, and precedes [`DIRECTORY_REMARK`].
+const HEALTH_REMARK: &str = " (`health_contains` needs a newer `mosec` package in this Python interpreter)";
 
 /// Configuration that a worker process receives.
 #[derive(Serialize)]
@@ -113,6 +115,11 @@ pub(crate) fn worker_spec(
             Some(engine) => engine.command = format!("'{DIRECTORY_REMARK}' {}", engine.command),
             None => stage.class += DIRECTORY_REMARK,
         }
+    }
+    if let Some(engine) = &mut stage.engine
+        && !engine.health_contains.is_empty()
+    {
+        engine.command = format!("'{HEALTH_REMARK}' {}", engine.command);
     }
     if stage.preload {
         stage.class += PRELOAD_REMARK;
@@ -296,6 +303,11 @@ impl Process {
             metrics_socket,
             mark,
         ))
+    }
+
+    /// Returns the process together with all that it starts.
+    pub(super) fn family(&self) -> Option<Family> {
+        self.family
     }
 
     /// Gives a new process its own mark and memory limit. A fork thereby leaves the family of its template.

@@ -34,6 +34,7 @@ _CLASS_REMARK = " (needs a newer `mosec` package in this Python interpreter)"
 _CALLS_REMARK = " (`calls` needs a newer `mosec` package in this Python interpreter)"
 _PRELOAD_REMARK = " (`preload` needs a newer `mosec` package in this Python interpreter)"
 _DIRECTORY_REMARK = " (`private_directory` needs a newer `mosec` package in this Python interpreter)"
+_HEALTH_REMARK = " (`health_contains` needs a newer `mosec` package in this Python interpreter)"
 
 
 def main() -> int:
@@ -67,7 +68,8 @@ def main() -> int:
     if (engine := stage.get("engine")) is not None:
         from mosec._engines import engine_process
 
-        engine["command"] = engine["command"].removeprefix(f"'{_DIRECTORY_REMARK}' ")
+        for remark in (_HEALTH_REMARK, _DIRECTORY_REMARK):
+            engine["command"] = engine["command"].removeprefix(f"'{remark}' ")
         return engine_process.run(channel, spec)
     if not fork:
         _set_up_interpreter(stage)

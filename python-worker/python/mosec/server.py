@@ -224,6 +224,8 @@ class Server:
         max_memory: int | str = 0,
         jobs: bool | Jobs = False,
         private_directory: bool | None = None,
+        health_contains: str | Sequence[str] | None = None,
+        busy_status: int | None = None,
     ) -> Engine:
         """Serves each route and all paths below it with an HTTP server such as vLLM or an ASGI app. Returns the stage.
 
@@ -239,7 +241,9 @@ class Server:
         may send `x-forwarded-*`. `redirect_root`: adds a slash if a browser opens the path `strip`. `include_usage`:
         counts the tokens of all streams. `sticky_responses`: sends `previous_response_id` to the server that has the
         response. `sessions`: keeps each session on its server, by a "cookie" of the gateway, or by the server's ID in
-        "header:NAME" or "field:NAME". `append_worker` describes the rest.
+        "header:NAME" or "field:NAME". `health_contains`: text that the response from `health` must have, or a list of
+        alternatives. `busy_status`: status with which the server refuses a request before any work, so that it is sent
+        again. `append_worker` describes the rest.
         """
         paths = to_paths(route, is_engine=True)
         engine = Engine(**select(Engine, locals()))

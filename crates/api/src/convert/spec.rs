@@ -388,6 +388,8 @@ impl From<&EngineSpec> for proto::EngineSpec {
             include_usage: engine.include_usage,
             sticky_responses: engine.sticky_responses,
             sessions: engine.sessions.clone().map(Into::into),
+            health_contains: engine.health_contains.clone(),
+            busy_status: engine.busy_status,
         }
     }
 }
@@ -400,6 +402,8 @@ impl TryFrom<proto::EngineSpec> for EngineSpec {
         Ok(Self {
             command: message.command,
             health: message.health,
+            health_contains: message.health_contains,
+            busy_status: message.busy_status,
             start_timeout: Duration::from_millis(message.start_timeout_ms),
             affinity: affinity.transpose()?,
             include_usage: message.include_usage,

@@ -51,11 +51,13 @@ prop_compose! {
         [strict_health, safe_retries, check_forwarded, redirect_root] in any::<[bool; 4]>(),
         [include_usage, sticky_responses] in any::<[bool; 2]>(),
         sessions in prop::option::of("cookie|(header|field):[a-zA-Z-]{1,9}"),
+        health_contains in prop::collection::vec("[A-Z]{1,6}", 0..3),
+        busy_status in prop::option::of(400..600_u32),
     ) -> EngineSpec {
         let sessions = sessions.map(|text| text.try_into().unwrap());
         let rules = EngineRules { strict_health, safe_retries, check_forwarded, redirect_root };
         let affinity = affinity.map(|text| text.try_into().unwrap());
-        EngineSpec { command, health, start_timeout, affinity, rules, include_usage, sticky_responses, sessions }
+        EngineSpec { command, health, start_timeout, affinity, rules, include_usage, sticky_responses, sessions, health_contains, busy_status }
     }
 }
 

@@ -300,6 +300,19 @@ fn engines() -> Vec<Setting> {
                 engine.rules.strict_health = true;
             })
             .show(|stage| Some(Shown::plain(&stage.engine.as_ref()?.health))),
+        Key::names("health_contains", &json!({"type": "string", "pattern": r"\S"}))
+            .help("Text that the response to a health check must have, as whole words. Of a list, one is enough.")
+            .read_for_engine(|engine, Names(texts)| engine.health_contains = texts)
+            .show(|stage| {
+                let texts = &stage.engine.as_ref()?.health_contains;
+                (!texts.is_empty()).then(|| Shown::plain(texts))
+            }),
+        Key::count("busy_status")
+            .with("minimum", 400)
+            .with("maximum", 599)
+            .help("Status with which the engine refuses a request before any work. Such a request waits and is sent again.")
+            .read_for_engine(|engine, status| engine.busy_status = Some(status))
+            .show(|stage| stage.engine.as_ref()?.busy_status.map(Shown::plain)),
         Key::text("sessions")
             .with("pattern", any_case("^(cookie|(header|field):[^ ]+)$"))
             .help("Keeps each session on its replica: by a `cookie` of the gateway, or by the engine's ID in `header:NAME` or `field:NAME`.")

@@ -235,6 +235,8 @@ fn an_engine_needs_only_its_command() {
         rules: EngineRules::NEW,
         include_usage: false,
         sticky_responses: false,
+        health_contains: Vec::new(),
+        busy_status: None,
         sessions: None,
     };
     assert_eq!(spec.stages, [StageSpec::with_engine("qwen", engine)]);
@@ -264,6 +266,8 @@ stages:
     trust_forwarded: true
     redirect_root: false
     sticky_responses: true
+    health_contains: READY
+    busy_status: 409
     sessions: field:taskId
     replicas: 2
     gpus: 1
@@ -284,6 +288,8 @@ routes:
         affinity: Some(mosec_types::spec::Affinity::Header("X-User".into())),
         include_usage: false,
         sticky_responses: true,
+        health_contains: vec!["READY".into()],
+        busy_status: Some(409),
         sessions: Some(mosec_types::spec::Sessions::Field("taskId".into())),
         rules: EngineRules {
             strict_health: true,

@@ -49,6 +49,12 @@ pub struct EngineSpec {
     /// If set, all requests of a session reach the process that has begun it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sessions: Option<Sessions>,
+    /// Unless this is empty, a health check passes only if its body has one of these texts as whole words.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub health_contains: Vec<String>,
+    /// Status with which the engine refuses a request before any work. Gateways queue such a request again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub busy_status: Option<u32>,
 }
 
 /// Rules that release 0.1.0 did not have. They are off in its revisions, and its processes ignore them.
@@ -182,6 +188,8 @@ impl EngineSpec {
             include_usage: false,
             sticky_responses: false,
             sessions: None,
+            health_contains: Vec::new(),
+            busy_status: None,
         }
     }
 
@@ -202,6 +210,16 @@ impl EngineSpec {
         problems.check(self.health.starts_with('/'), &format!("{at}.health"), || {
             format!("expected a path that starts with '/', found {:?}", self.health)
         });
+        for text in &self.health_contains {
+            problems.check(!text.trim().is_empty(), &format!("{at}.health_contains"), || {
+                format!("expected a text of the response, such as READY, found {text:?}")
+            });
+        }
+        if let Some(status) = self.busy_status {
+            problems.check((400..600).contains(&status), &format!("{at}.busy_status"), || {
+                format!("expected a status from 400 to 599, such as 409, found {status}")
+            });
+        }
         problems.check(
             !self.start_timeout.is_zero(),
             &format!("{at}.start_timeout"),

@@ -68,6 +68,8 @@ class Engine:
     max_requests: int
     max_memory: int | str
     private_directory: bool | None
+    health_contains: str | Sequence[str] | None
+    busy_status: int | None
 
     def __post_init__(self) -> None:
         # Programs may compare the texts of these errors. New settings need no check here (ADR 62).

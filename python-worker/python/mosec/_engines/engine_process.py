@@ -16,10 +16,11 @@ import subprocess
 import threading
 import time
 import urllib.parse
-from collections.abc import Container
+from collections.abc import Callable
 
 from mosec import _native
 from mosec._engines import interpreter, ports, reports
+from mosec._engines.health import HealthRule
 from mosec._native import Channel
 from mosec._spec import StageSpec, WorkerSpec
 from mosec.log import internal_logger
@@ -41,6 +42,9 @@ _STOP_TIMEOUT = 3.0
 _ACTIVITY_FILE = ".active"
 # `{model_dir}`, `{model_dir_2}` and so on. After `$`, it is a variable of a shell.
 _MODEL_DIR = re.compile(r"(?<!\$)\{(model_dir(?:_[0-9]+)?)\}")
+
+# Returns the problem that the status and the body of a health check show.
+_Judge = Callable[[int, bytes], str | None]
 
 
 def run(channel: Channel, spec: WorkerSpec) -> int:
@@ -110,8 +114,8 @@ class _Address:
             return False
         return True
 
-    def check(self, path: str, timeout: float, healthy: Container[int]) -> str | None:
-        """Sends a GET request. Returns the problem unless the status is `healthy`.
+    def check(self, path: str, timeout: float, judge: _Judge) -> str | None:
+        """Sends a GET request. Returns the problem, if there is one.
 
         Raises `TimeoutError` if the engine is silent for `timeout` seconds, or too busy to accept the connection.
         """
@@ -122,8 +126,7 @@ class _Address:
             if _HTTP2_START.match(client.sock.recv(9, socket.MSG_PEEK)):
                 return _ONLY_HTTP2
             with client.getresponse() as response:
-                response.read(_MAX_HEALTH_BYTES)
-                return None if response.status in healthy else f"responded with status {response.status}"
+                return judge(response.status, response.read(_MAX_HEALTH_BYTES))
         except (TimeoutError, BlockingIOError):
             raise TimeoutError from None
         except (OSError, http.client.HTTPException) as error:
@@ -144,7 +147,8 @@ def _supervise(
     """Checks the engine until the node agent stops it. If the engine fails before that, returns the problem."""
     health, timeout = stage["engine"]["health"], stage["timeout"] / 1000
     start_timeout = stage["engine"]["start_timeout"] / 1000
-    ready = range(400 if stage["engine"].get("rules", {}).get("strict_health") else 500)
+    is_strict = bool(stage["engine"].get("rules", {}).get("strict_health"))
+    rule = HealthRule(is_strict, stage["engine"].get("health_contains", ()))
     is_ready = threading.Event()
     ends: queue.SimpleQueue[str | None] = queue.SimpleQueue()
 
@@ -157,13 +161,12 @@ def _supervise(
         ends.put(reports.has_ended(return_code, is_ready.is_set()))
 
     def check_health() -> None:
-        problem = _wait_until_ready(address, health, timeout, start_timeout, ready)
+        problem = _wait_until_ready(address, health, timeout, start_timeout, rule.problem_at_start)
         if problem is None:
             is_ready.set()
             internal_logger().info("%s engine is ready", name)
             channel.report_engine_ready(address.text)
-            # An engine that limits its requests is busy, and a restart would not help.
-            problem = _wait_until_unhealthy(address, health, timeout, {*ready, http.HTTPStatus.TOO_MANY_REQUESTS})
+            problem = _wait_until_unhealthy(address, health, timeout, rule.problem_in_service)
         ends.put(problem)
 
     # The health check has its own thread, because the engine may respond late when it has to stop.
@@ -173,14 +176,14 @@ def _supervise(
 
 
 def _wait_until_ready(
-    address: _Address, health: str, timeout: float, start_timeout: float, healthy: Container[int]
+    address: _Address, health: str, timeout: float, start_timeout: float, judge: _Judge
 ) -> str | None:
-    """Waits for the first `healthy` status. Returns the problem if there is none."""
+    """Waits for the first check that passes. Returns the problem if there is none."""
     deadline = time.monotonic() + start_timeout
     problem: str | None = _NO_RESPONSE
     while (left := deadline - time.monotonic()) > 0:
         with contextlib.suppress(TimeoutError):
-            problem = address.check(health, min(left, timeout), healthy)
+            problem = address.check(health, min(left, timeout), judge)
         if problem is None:
             return None
         if problem == _ONLY_HTTP2:
@@ -192,14 +195,14 @@ def _wait_until_ready(
     return f"the engine was not ready within {start_timeout:g}s: {health} {problem}"
 
 
-def _wait_until_unhealthy(address: _Address, health: str, timeout: float, healthy: Container[int]) -> str:
+def _wait_until_unhealthy(address: _Address, health: str, timeout: float, judge: _Judge) -> str:
     """Returns the problem when the engine has to be restarted."""
     errors = 0
     last_response = time.monotonic()
     while errors < _MAX_ERRORS:
         time.sleep(min(_HEALTH_INTERVAL, timeout / _MAX_ERRORS))
         try:
-            problem = address.check(health, timeout, healthy)
+            problem = address.check(health, timeout, judge)
         except TimeoutError:
             # The check may wait behind a long response, as with a sync worker of Gunicorn.
             if address.take_activity():
