@@ -1,9 +1,12 @@
-//! Reads the file that `conda` names: an `environment.yml` or an explicit lock file. Pure.
+//! Reads the file that `conda` names: an `environment.yml`, an explicit lock file or a plain list. Pure.
 
 use mosec_types::requirements::hide_passwords;
-use mosec_types::spec::conda::{CHANNEL, FILE, SELECTOR, check_line};
+use mosec_types::spec::conda::{CHANNEL, FILE, SELECTOR, check_line, from_debian};
 
 use crate::yaml::{Key, Node, Position, Value};
+
+/// Files in which Hugging Face Spaces, Streamlit, Binder and Heroku expect packages of Debian.
+const DEBIAN_LISTS: [&str; 3] = ["packages.txt", "apt.txt", "Aptfile"];
 
 /// The line of a mistake, and its description.
 type Mistake = (Position, String);
@@ -25,6 +28,7 @@ impl CondaFile {
         let mut file = Self::default();
         let result = match text.lines().any(|line| line.trim() == "@EXPLICIT") {
             true => file.read_lock(text, name, has_workers),
+            false if is_plain_list(text, name) => file.read_list(text, name, has_workers),
             false => file.read_environment(text, name, has_workers),
         };
         result.map(|()| file).map_err(|(position, problem)| {
@@ -75,6 +79,46 @@ impl CondaFile {
         self.lines.push(format!("{FILE}{name}"));
         let problem = "expected the package python: add it, and lock the environment again";
         has_python.then_some(()).ok_or((None, problem.into()))
+    }
+
+    /// Reads a list such as the `packages.txt` of a Space, or the output of `conda list --export`.
+    fn read_list(&mut self, text: &str, name: &str, has_workers: bool) -> Result<(), Mistake> {
+        for (number, line) in (1..).zip(text.lines()) {
+            let line = crate::yaml::with_plain_blanks(line.split('#').next().unwrap_or_default());
+            let words = Vec::from_iter(line.split_whitespace());
+            // apt takes several names in a line, and conda takes a version after a blank.
+            let is_name = |word: &&str| word.starts_with(char::is_alphabetic);
+            let packages = match words.iter().all(is_name) {
+                true => words,
+                false => vec![line.trim()],
+            };
+            for mut package in packages {
+                let at = |problem| (Some((number, 1)), problem);
+                check_line(package, has_workers).map_err(at)?;
+                if package.starts_with(FILE) || ["apt", "apt-get", "sudo"].contains(&package) {
+                    return Err(at(format!(
+                        "expected a package, found {:?}: list only names",
+                        line.trim()
+                    )));
+                }
+                if let Some(plain) = without_debian_suffix(package) {
+                    self.warnings.push(format!(
+                        "{name}:{number}: using `{plain}` instead of `{package}`, because conda-forge has other builds than Debian"
+                    ));
+                    package = plain;
+                }
+                self.lines.push(package.to_owned());
+            }
+        }
+        let unknown = self.lines.iter().filter(|line| from_debian(line).is_none());
+        let unknown = Vec::from_iter(unknown.map(String::as_str)).join(", ");
+        if is_debian_list(name) && !unknown.is_empty() {
+            self.warnings.push(format!(
+                "{name}: the nodes do not run apt, but install the packages of conda-forge with these names: {unknown}; \
+                 if one is missing or is another program there, list the right names in `conda`"
+            ));
+        }
+        Ok(())
     }
 
     fn read_environment(&mut self, text: &str, name: &str, has_workers: bool) -> Result<(), Mistake> {
@@ -193,6 +237,23 @@ impl CondaFile {
         self.lines.push(line);
         Ok(())
     }
+}
+
+fn is_debian_list(name: &str) -> bool {
+    DEBIAN_LISTS.contains(&name.rsplit('/').next().unwrap_or_default())
+}
+
+fn is_plain_list(text: &str, name: &str) -> bool {
+    let is_environment = || Node::parse(text).is_ok_and(|(tree, _)| tree.has_key("", "dependencies"));
+    (name.ends_with(".txt") || is_debian_list(name)) && !is_environment()
+}
+
+/// Returns the name in a text with a version or architecture of Debian, such as `ffmpeg=7:5.1.6-0` or `libgl1:amd64`.
+fn without_debian_suffix(package: &str) -> Option<&str> {
+    let (name, version) = package.split_once('=').unwrap_or((package, ""));
+    let plain = name.trim_end_matches(":amd64").trim_end_matches(":arm64");
+    let has_revision = version.contains(['-', ':']) && !version.contains('=') && !name.contains('[');
+    (has_revision || plain != name).then_some(plain)
 }
 
 fn items(node: &Node) -> &[Node] {

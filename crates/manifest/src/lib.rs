@@ -9,6 +9,7 @@ mod hints;
 mod keys;
 mod manifest;
 mod old_names;
+pub mod other_yaml;
 mod problem;
 mod read;
 mod schema;

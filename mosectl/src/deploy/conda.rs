@@ -1,6 +1,6 @@
 //! Turns the `conda` of a script or manifest into the lines that each node installs (ADR 85).
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use mosec_manifest::conda_file::CondaFile;
 use mosec_types::PipelineSpec;
@@ -8,8 +8,9 @@ use mosec_types::resources::VISIBLE_DEVICES;
 use mosec_types::spec::PythonSource;
 use mosec_types::spec::conda::{CHANNEL, FILE, SELECTOR, from_debian};
 
+use super::local_names::{self, looks_like_list};
 use super::print_warnings;
-use super::requirements::{below, mark_path};
+use super::requirements::{below, mark_path, search_dirs};
 
 /// Makes the path of the file relative to the source directory, if it is inside.
 pub(super) fn shorten_path(source: &mut PythonSource) {
@@ -31,9 +32,10 @@ pub(super) fn resolve(spec: &mut PipelineSpec) -> Result<Vec<String>, String> {
     shorten_path(&mut spec.source);
     let file = spec.source.conda_file().map(str::to_owned);
     let pip = file.map_or(Ok(Vec::new()), |name| apply_file(spec, &name))?;
+    let dirs = search_dirs(&spec.source);
     for line in &mut spec.source.conda {
         let selector = line.split_off(line.find(SELECTOR).unwrap_or(line.len()));
-        if let Some(fix) = correction(line) {
+        if let Some(fix) = correction(line, &dirs) {
             return Err(format!("expected one package, found {line:?}: {fix}"));
         }
         if let Some((new, reason)) = replacement(line) {
@@ -64,14 +66,14 @@ pub(super) fn report_missing_parser(spec: &PipelineSpec) {
 }
 
 /// Returns the fix for a common mistake that the solver would report as an unknown package.
-fn correction(line: &str) -> Option<String> {
+fn correction(line: &str, dirs: &[PathBuf]) -> Option<String> {
     let mut words = line.split_whitespace();
     let name = words.next().filter(|name| !name.starts_with('-'))?;
-    if [".yml", ".yaml", ".lock", ".txt"]
-        .iter()
-        .any(|end| name.ends_with(end) && name != "ruamel.yaml" && !name.contains("::"))
-    {
-        Some("name a file without the list around it".into())
+    let is_file = name == line && name.contains('.') && dirs.iter().any(|dir| dir.join(name).is_file());
+    if is_file || (name == line && looks_like_list(name)) {
+        Some(format!(
+            "name a file without the list around it, or write `{name}>=0` if you mean the package"
+        ))
     } else if let Some(minor) = name.strip_prefix("python3.") {
         Some(format!("write python=3.{minor}"))
     } else {
@@ -127,6 +129,10 @@ fn apply_file(spec: &mut PipelineSpec, name: &str) -> Result<Vec<String>, String
         }
     }
     let dir = Path::new(name).parent().unwrap_or(Path::new(""));
+    let source_dir = Path::new(&spec.source.dir);
+    for line in &file.pip {
+        local_names::check(line, &[&source_dir.join(dir), source_dir], &format!("{name}: "))?;
+    }
     Ok(file.pip.into_iter().map(|line| rebase(line, dir)).collect())
 }
 

@@ -11,6 +11,7 @@ pub(crate) mod follow;
 pub(crate) mod gateways;
 mod interpreter;
 pub(crate) mod load;
+mod local_names;
 pub(crate) mod lost_jobs;
 mod model_files;
 mod nested_routes;

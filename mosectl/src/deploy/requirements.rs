@@ -14,6 +14,8 @@ use mosec_types::requirements::{REINSTALL_COMMENT, hide_passwords, may_use_sourc
 use mosec_types::spec::conda::{WORKER_PYTHONS, allows_python, python_versions};
 use mosec_types::spec::{MAX_REQUIREMENTS, MAX_SPEC_BYTES, PythonSource, check_requirement};
 
+use super::local_names::{self, split_extras};
+
 /// Files with which projects usually list their packages.
 const USUAL_FILES: [&str; 2] = ["requirements.txt", "pyproject.toml"];
 
@@ -57,7 +59,7 @@ pub(crate) fn resolve(spec: &mut PipelineSpec, file: Option<&str>, options: Opti
         None if spec.source.requirements.is_empty() && options.of_conda.is_empty() => {
             report_unused_file(&spec.source)
         }
-        None => spec.source.requirements.iter_mut().for_each(mark_path),
+        None => spec.source.requirements = lines_for_list(&spec.source)?,
     }
     let source = &mut spec.source;
     source.requirements.extend_from_slice(options.of_conda);
@@ -68,6 +70,9 @@ pub(crate) fn resolve(spec: &mut PipelineSpec, file: Option<&str>, options: Opti
         ));
     }
     let inputs = inspect(source, options)?;
+    for (place, name, parent) in &inputs.local_names {
+        local_names::check(name, &[&dir.join(parent), &dir], &format!("{place}: "))?;
+    }
     report_other_python(source, &inputs);
     let unpinned = inputs.unpinned;
     if !source.has_requirement_files() && source.requirements.iter().any(|line| may_use_source(line)) {
@@ -100,10 +105,55 @@ fn json_bytes(value: &impl serde::Serialize) -> usize {
     serde_json::to_vec(value).map_or(0, |json| json.len())
 }
 
+/// Returns the directories in which users expect their files: that of the script, and the source directory.
+pub(super) fn search_dirs(source: &PythonSource) -> [PathBuf; 2] {
+    let dir = Path::new(&source.dir);
+    let script = dir.join(source.main.as_deref().unwrap_or("pipeline.yaml"));
+    [script.parent().unwrap_or(dir).to_owned(), dir.to_owned()]
+}
+
+/// Returns the lines that install the list in a script or manifest. Its entries may also be files with requirements.
+fn lines_for_list(source: &PythonSource) -> Result<Vec<String>, String> {
+    let [script_dir, dir] = search_dirs(source);
+    let dirs = [script_dir.as_path(), dir.as_path()];
+    let mut lines = Vec::new();
+    for entry in &source.requirements {
+        if let Some(file) = local_names::find_list(entry, &dirs) {
+            lines.extend(lines_for_file(&dir, &file, 0)?);
+        } else {
+            local_names::check(entry, &dirs, "")?;
+            let mut line = entry.clone();
+            mark_path(&mut line);
+            lines.push(line);
+        }
+    }
+    Ok(lines)
+}
+
+/// Separates the extras from a path such as `pyproject.toml[server]`, unless a file has this name.
+fn without_extras(path: &Path) -> Result<(PathBuf, String), String> {
+    let written = path.file_name().unwrap_or_default().to_string_lossy();
+    match split_extras(&written) {
+        (_, extras) if extras.is_empty() || path.exists() => Ok((path.to_owned(), String::new())),
+        (name @ ("pyproject.toml" | "uv.lock"), extras) => Ok((path.with_file_name(name), extras.to_owned())),
+        (_, extras) => Err(format!(
+            "expected extras only after pyproject.toml, found {written}: write `pyproject.toml{extras}`"
+        )),
+    }
+}
+
 /// Returns the lines that install a file. `room`: bytes that are left in the specification.
 fn lines_for_file(dir: &Path, path: &Path, room: usize) -> Result<Vec<String>, String> {
     /// Bytes for the ID of the bundle, and for keys that are added later.
     const RESERVE: usize = 512;
+    let (path, extras) = without_extras(path)?;
+    let path = path.as_path();
+    if path.is_dir() {
+        return Err(format!(
+            "expected a file, found the directory {}: name its requirements.txt or pyproject.toml",
+            path.display()
+        ));
+    }
     let lines = read(path)?;
     let lock = path.with_file_name("uv.lock");
     let path = match path
@@ -132,12 +182,16 @@ fn lines_for_file(dir: &Path, path: &Path, room: usize) -> Result<Vec<String>, S
             let stands_alone = |line: &String| check_requirement(line).is_ok() && !may_use_source(line);
             let fits = lines.len() < MAX_REQUIREMENTS && json_bytes(&lines) + RESERVE <= room;
             if fits && lines.iter().all(stands_alone) {
+                let place = format!("{}: ", path.strip_prefix(dir).unwrap_or(path).display());
+                for line in &lines {
+                    local_names::check(line, &[path.parent().unwrap_or(dir), dir], &place)?;
+                }
                 return Ok(lines);
             }
             path
         }
     };
-    let name = path.strip_prefix(dir).unwrap_or(path).to_string_lossy();
+    let name = format!("{}{extras}", path.strip_prefix(dir).unwrap_or(path).display());
     let is_plain = name
         .chars()
         .all(|c| c.is_alphanumeric() || "._/".contains(c) || c == '-');
@@ -211,9 +265,7 @@ fn report_other_python(source: &PythonSource, inputs: &RequirementInputs) {
 
 /// Prints a warning about a file that lists packages, if the pipeline has no requirements.
 fn report_unused_file(source: &PythonSource) {
-    let dir = Path::new(&source.dir);
-    let script = dir.join(source.main.as_deref().unwrap_or("pipeline.yaml"));
-    let dirs = [script.parent().unwrap_or(dir), dir];
+    let dirs = search_dirs(source);
     let mut files = dirs.iter().flat_map(|dir| USUAL_FILES.map(|name| dir.join(name)));
     if let Some(file) = files.find(|file| file.is_file()) {
         let file = sanitize(&file.to_string_lossy());

@@ -40,9 +40,9 @@ impl Replica {
             .map(|store| store.of_pipeline(&spec.name).for_start(start));
         let store = store.as_ref();
         let code = code::prepare(store, spec, &self.agent.config.python, secrets);
-        let code = report
-            .during(code, || code::preparation_phase(store, &spec.source))
-            .await?;
+        let phase = || code::preparation_phase(store, &spec.source);
+        let step = || store.map(code::CodeStore::installation_step).unwrap_or_default();
+        let code = report.during_with_line(code, phase, step).await?;
         for warning in code.warning.iter().chain(&code.changes) {
             self.add_message(warning);
         }

@@ -20,6 +20,7 @@ from mosec_installer.environment import Interpreter
 from mosec_installer.indexes import named_authorities
 from mosec_installer.inputs import RUNTIME_NAMES, Inputs, InstallError, package_name, read_text
 from mosec_installer.installer import FULL_DISK
+from mosec_installer.steps import report, run_with_steps
 
 _SYSTEM = "osx" if sys.platform == "darwin" else "linux"
 _PLATFORM = f"{_SYSTEM}-" + platform.machine().replace("x86_64", "64")
@@ -65,7 +66,7 @@ def create(prefix: Path, lines: list[str], urls: list[str], work: Path, cache: P
 
     def run(*arguments: str) -> str:
         command = ["micromamba", *arguments, "--log-level=error"]
-        result = subprocess.run(command, cwd=work, env=variables, capture_output=True, errors="replace")
+        result = run_with_steps(command, work, variables, "micromamba" if arguments[0] == "create" else None)
         if result.returncode:
             raise InstallError(_explain(result.stderr or f"micromamba ended with {result.returncode}", lines))
         return result.stdout
@@ -84,6 +85,7 @@ def create(prefix: Path, lines: list[str], urls: list[str], work: Path, cache: P
     variables |= {"HOME": str(work), "MAMBA_ROOT_PREFIX": str(root), "CONDA_PKGS_DIRS": str(root / "pkgs")}
     # The agent may remove the cache before the environment.
     arguments += ["--no-always-softlink", "--no-allow-softlinks"]
+    report("waiting for other installations")
     with (root / "lock").open("w") as lock:
         # One installation could remove a package that it takes for incomplete, while another extracts it.
         fcntl.flock(lock, fcntl.LOCK_EX)

@@ -20,6 +20,8 @@ from urllib.parse import unquote
 RUNTIME_NAMES = ("mosec", "mosec-cluster")
 # A reference that pip and uv replace by the value of an environment variable.
 VARIABLE = re.compile(r"\$\{([A-Z0-9_]+)\}")
+# The path of a project's file, its name, and the extras to install.
+PROJECT_FILE = re.compile(r"((?:.*/)?(pyproject\.toml|uv\.lock))(?:\[(.*)\])?")
 
 _ARCHIVES = (".whl", ".zip", ".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz")
 _NAMED_URL = re.compile(r"([\w.-]+)\s*(\[[^]]*\])?\s*@\s*(.+)")
@@ -62,6 +64,8 @@ class Inputs:
         self.has_directory = False
         # Requirements whose content can change although their text stays the same.
         self.unpinned: list[str] = []
+        # Packages in requirements files that may be meant as paths: the place, the name and the directory of the file.
+        self.local_names: list[tuple[str, str, str]] = []
         # Long names of the options in all files, such as `--index-url`.
         self.options: set[str] = set()
         # Names of the environment variables that lines refer to.
@@ -126,9 +130,18 @@ class Inputs:
                     result += [self._add_option(name, value, directory) for name, value in _split_options(line)]
                 else:
                     result.append(self._add_requirement(line, directory))
+                    self._note_local_name(line, directory, f"{label}:{number}")
             except (InstallError, ValueError) as error:
                 raise InstallError(f"{label}:{number}: {error}" if label else str(error)) from None
         return key
+
+    def _note_local_name(self, line: str, directory: Path, place: str) -> None:
+        """Records a line of a file if it may be meant as a path. `deploy/local_names.rs` decides what follows."""
+        bare = re.fullmatch(r"(\w[\w.-]*)\s*(\[.*\])?\s*(;.*)?", line)
+        if bare and self._open_files:
+            exists = any(os.path.exists(parent / bare[1]) for parent in (directory, self.root))
+            if exists or bare[1].endswith((".txt", ".in")):
+                self.local_names.append((place, bare[1], self.relative(directory)))
 
     def _add_option(self, name: str, value: str, directory: Path) -> str:
         self.options.add(name)
@@ -139,7 +152,8 @@ class Inputs:
             if re.match(r"https?://|\$\{", value):
                 self.unpinned.append(value)
             else:
-                value = "../" + self._add_file(self.add_path(value, directory))
+                project = PROJECT_FILE.fullmatch(value)
+                value = "../" + self._add_file(self.add_path(project[1] if project else value, directory))
         return f"{name} {value}".strip()
 
     def _add_file(self, path: Path) -> str:

@@ -3,7 +3,6 @@
 import importlib.util
 import os
 import re
-import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -12,6 +11,7 @@ from mosec_installer.credentials import Secrets
 from mosec_installer.environment import Environment
 from mosec_installer.indexes import NodeIndexes
 from mosec_installer.inputs import RUNTIME_NAMES, Inputs, InstallError, package_name
+from mosec_installer.steps import run_with_steps
 
 # If an index does not respond, the error must appear before the deployment times out, even after three attempts to
 # start a worker. The node's own values take precedence.
@@ -119,7 +119,7 @@ class Installer:
         else:
             settings = {}
             command = [*self.environment.run_module, "pip", "install", "--no-input", "--disable-pip-version-check"]
-        self.run([*command, *arguments], directory, settings | dict(variables or {}))
+        self.run([*command, *arguments], directory, settings | dict(variables or {}), "uv" if self.is_uv else "pip")
 
     def write(self, lines: list[str]) -> Path:
         """Writes a temporary requirements file."""
@@ -134,12 +134,17 @@ class Installer:
         return "\n".join(lines) + "\n"
 
     def run(
-        self, command: Sequence[str | Path], directory: Path | None = None, variables: Mapping[str, str] | None = None
+        self,
+        command: Sequence[str | Path],
+        directory: Path | None = None,
+        variables: Mapping[str, str] | None = None,
+        tool: str | None = None,
     ) -> str:
-        """Returns the standard output of a program. If it fails, raises an error with its messages."""
-        result = subprocess.run(
-            command, cwd=directory, env=self._variables | dict(variables or {}), capture_output=True, errors="replace"
-        )
+        """Returns the standard output of a program. If it fails, raises an error with its messages.
+
+        `tool`: the installer whose steps are reported.
+        """
+        result = run_with_steps(command, directory, self._variables | dict(variables or {}), tool)
         output = result.stdout + result.stderr
         self.built.update(map(package_name, _BUILD_MESSAGE.findall(output)))
         if result.returncode == 0:

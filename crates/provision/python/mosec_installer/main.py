@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import select
 import shutil
 import signal
@@ -15,13 +14,16 @@ from typing import Any
 from mosec_installer.conda import activate, activation_variables, create, read_lock
 from mosec_installer.credentials import Secrets
 from mosec_installer.environment import Environment
-from mosec_installer.inputs import Inputs, InstallError
+from mosec_installer.inputs import PROJECT_FILE, Inputs, InstallError
 from mosec_installer.installer import Installer
 from mosec_installer.project import Project, UnlockedProject
+from mosec_installer.steps import report
 from mosec_installer.uv_lock import LockedProject
 
 # Maximum number of unpinned requirements in a result, which has a limited size.
 _MAX_UNPINNED = 8
+# The same for names that are also paths.
+_MAX_LOCAL_NAMES = 8
 # The same for variables.
 _MAX_VARIABLES = 100
 
@@ -54,6 +56,7 @@ def inspect(request: dict[str, Any]) -> dict[str, Any]:
         "digest": inputs.digest(),
         "has_directory": inputs.has_directory,
         "unpinned": inputs.unpinned[:_MAX_UNPINNED],
+        "local_names": inputs.local_names[:_MAX_LOCAL_NAMES],
         "variables": sorted(inputs.variables)[:_MAX_VARIABLES],
         "requires_python": inputs.requires_python,
         "python_minor": sys.version_info.minor,
@@ -93,6 +96,7 @@ def install(request: dict[str, Any], target: dict[str, Any]) -> dict[str, Any]:
             installer.install_inputs(inputs, inputs.root if inputs.files or inputs.has_directory else None)
     except InstallError as error:
         raise InstallError("\n".join([str(error), *inputs.missing_links])) from None
+    report("finishing")
     shutil.rmtree(work)
     environment.remove_runtime()
     environment.add_base_programs([] if lines else target["sites"])
@@ -109,10 +113,11 @@ def install(request: dict[str, Any], target: dict[str, Any]) -> dict[str, Any]:
 def _read(request: dict[str, Any], root: Path) -> tuple[Inputs, LockedProject | UnlockedProject | None]:
     inputs = Inputs(Path(os.path.normpath(root)), request["is_bundle"])
     lines = [line for line in request["lines"] if not line.startswith("#")]
-    match = re.fullmatch(r"-r '?((?:.*/)?(pyproject\.toml|uv\.lock))'?", lines[0]) if len(lines) == 1 else None
+    is_one_file = len(lines) == 1 and lines[0].startswith("-r ")
+    match = PROJECT_FILE.fullmatch(lines[0].removeprefix("-r ").strip("'")) if is_one_file else None
     if match:
         try:
-            project = Project(inputs, inputs.add_path(match[1], inputs.root).parent)
+            project = Project(inputs, inputs.add_path(match[1], inputs.root).parent, (match[3] or "").split(","))
             return inputs, LockedProject(project) if match[2] == "uv.lock" else UnlockedProject(project)
         except (AttributeError, KeyError, TypeError) as error:
             raise InstallError(f"{match[1]} has an unexpected structure ({error!r}): check it with `uv lock`") from None

@@ -1,7 +1,8 @@
 """Installs what `uv sync` would install for a `pyproject.toml` without `uv.lock`.
 
-These are the dependencies, the default groups, and the project itself if it has a build system. uv reads the file
-itself. pip can only install a project by building it, and knows nothing of `[tool.uv]`, so it gets lines instead.
+These are the dependencies, the named extras, the default groups, and the project itself if it has a build system.
+uv reads the file itself. pip can only install a project by building it, and knows nothing of `[tool.uv]`, so it gets
+lines instead.
 """
 
 import os
@@ -38,7 +39,7 @@ def git_url(repository: str, reference: str | None, subdirectory: str | None) ->
 class Project:
     """The settings in a `pyproject.toml`."""
 
-    def __init__(self, inputs: Inputs, directory: Path) -> None:
+    def __init__(self, inputs: Inputs, directory: Path, extras: list[str]) -> None:
         self.inputs = inputs
         self.directory = directory
         self.file = read_toml(inputs, "pyproject.toml", directory)
@@ -54,6 +55,27 @@ class Project:
         self._groups: dict[str, list[Any]] = {package_name(name): items for name, items in groups.items()}
         if "dev-dependencies" in self.settings:
             self._groups["dev"] = self._groups.get("dev", []) + self.settings["dev-dependencies"]
+        optional = self.file.get("project", {}).get("optional-dependencies", {})
+        self._optional: dict[str, list[str]] = {package_name(name): items for name, items in optional.items()}
+        self.extras = [package_name(name) for name in extras if name.strip()]
+        self._check_extras(extras)
+
+    def _check_extras(self, written: list[str]) -> None:
+        """Rejects an unknown extra, of which installers only warn."""
+        if self.is_package and "optional-dependencies" in self.file.get("project", {}).get("dynamic", []):
+            return
+        of_poetry = self.file.get("tool", {}).get("poetry", {}).get("extras", {}) if self.is_package else {}
+        known = sorted({*self._optional, *map(package_name, of_poetry)})
+        for name in filter(None, map(str.strip, written)):
+            if not re.fullmatch(r"[\w.-]+", name) or package_name(name) not in known:
+                fix = f"choose from {', '.join(known)}" if known else "add it to [project.optional-dependencies]"
+                if package_name(name) in self._groups:
+                    fix = "it is a dependency group, so add it to `default-groups` in [tool.uv]"
+                raise InstallError(f"pyproject.toml has no extra {name!r}: {fix}")
+
+    def extra_flags(self) -> list[str]:
+        """Returns the flags that select the extras for uv."""
+        return [f"--extra={name}" for name in self.extras]
 
     def default_groups(self) -> list[str]:
         names = self.settings.get("default-groups", ["dev"])
@@ -62,7 +84,22 @@ class Project:
         return [name for name in names if name in self._groups and not (skips_dev and name == "dev")]
 
     def dependencies(self) -> list[str]:
-        return list(self.file.get("project", {}).get("dependencies", []))
+        """Returns the requirements of the project and of the selected extras."""
+        return [*self.file.get("project", {}).get("dependencies", []), *self._extra_dependencies(self.extras)]
+
+    def _extra_dependencies(self, names: list[str], parents: tuple[str, ...] = ()) -> Iterator[str]:
+        """Replaces references to the project's own extras, for which pip would ask an index."""
+        own_name = package_name(self.file.get("project", {}).get("name", ""))
+        for name in (name for name in names if name not in parents):
+            for requirement in self._optional.get(name, []):
+                if package_name(requirement) != own_name:
+                    yield requirement
+                    continue
+                reference, _, outer = requirement.partition(";")
+                included = map(package_name, reference.partition("[")[2].partition("]")[0].split(","))
+                for found in self._extra_dependencies(list(included), (*parents, name)):
+                    text, _, inner = found.partition(";")
+                    yield text + _condition(outer, inner)
 
     def group_dependencies(self, names: list[str], parents: tuple[str, ...] = ()) -> Iterator[str]:
         for name in names:
@@ -78,6 +115,12 @@ class Project:
         return next((item for item in self.indexes if without_credentials(item["url"]) == url.rstrip("/")), None)
 
 
+def _condition(*markers: str | None) -> str:
+    """Returns the end of a requirement that applies if all markers do."""
+    joined = " and ".join(f"({marker.strip()})" for marker in markers if marker)
+    return f" ; {joined}" if joined else ""
+
+
 def url_of(index: dict[str, Any], installer: Installer) -> str:
     """Returns the URL of a project's index with the credentials that the node has for it."""
     prefix = "UV_INDEX_" + re.sub(r"\W", "_", index.get("name", "")).upper()
@@ -91,7 +134,7 @@ class UnlockedProject:
     def __init__(self, project: Project) -> None:
         self._project = project
         inputs, directory = project.inputs, project.directory
-        if not project.is_package and "dependencies" not in project.file.get("project", {}):
+        if not project.is_package and not project.extras and "dependencies" not in project.file.get("project", {}):
             raise InstallError(
                 "pyproject.toml has neither `dependencies` in [project] nor a package to build: add the "
                 "dependencies there, or export them to a requirements file"
@@ -103,9 +146,10 @@ class UnlockedProject:
         for index in project.indexes:
             if index.get("format") == "flat":
                 lines.append(f"--find-links '{index['url']}'")
-        inputs.add_lines(
-            lines + ([f"-e ./{inputs.relative(directory)}"] if project.is_package else []), directory, "dependencies"
-        )
+        self._extras = f"[{','.join(project.extras)}]" if project.extras else ""
+        if project.is_package:
+            lines.append(f"-e ./{inputs.relative(directory)}{self._extras}")
+        inputs.add_lines(lines, directory, "dependencies")
         self._constraints = self._locked_versions()
 
     def install(self, installer: Installer) -> None:
@@ -113,8 +157,8 @@ class UnlockedProject:
         indexes = [index for index in project.indexes if index.get("format") != "flat"]
         default = next((index for index in indexes if index.get("default")), None)
         if installer.is_uv:
-            arguments: list[str | Path] = ["-e", "."] if project.is_package else []
-            arguments += ["-r", "pyproject.toml", "-c", installer.write(self._constraints)]
+            arguments: list[str | Path] = ["-e", f".{self._extras}"] if project.is_package else []
+            arguments += ["-r", "pyproject.toml", *project.extra_flags(), "-c", installer.write(self._constraints)]
             for group in project.default_groups():
                 arguments += ["--group", group]
             installer.install(arguments, {"--index-url"} if default else set(), project.directory)
@@ -139,10 +183,10 @@ class UnlockedProject:
         extras = "".join(re.findall(r"\[.*?\]", text)[:1])
         uncovered = True
         for source in [found] if isinstance(found, dict) else found:
-            if "extra" in source or name in RUNTIME_NAMES:
+            is_of_other_extra = "extra" in source and package_name(source["extra"]) not in self._project.extras
+            if is_of_other_extra or name in RUNTIME_NAMES:
                 continue
-            markers = " and ".join(f"({part.strip()})" for part in (marker, source.get("marker")) if part)
-            condition = f" ; {markers}" if markers else ""
+            condition = _condition(marker, source.get("marker"))
             if "index" in source:
                 self._from_index.append((text + condition, source["index"]))
                 continue

@@ -105,6 +105,7 @@ class LockedProject:
     def _export(self, installer: Installer) -> Iterator[tuple[Package, str]]:
         """Lets uv select the packages. Yields each with the marker for the platforms that need it."""
         command = ["uv", "export", "--frozen", "--format", "pylock.toml", "--python", str(installer.environment.python)]
+        command += self._project.extra_flags()
         for entry in tomllib.loads(installer.run(command, self._project.directory)).get("packages", []):
             found = self._find({key: entry[key] for key in ("name", "version") if key in entry})
             same_index = (package for package in found if package["source"].get("registry") == entry.get("index"))
@@ -119,6 +120,7 @@ class LockedProject:
             raise InstallError(f"uv.lock is for Python {required}, but the node has {version}: set `python` or `conda`")
         name = self._root["name"]
         active = [f"group-{len(name)}-{name}-{group}" for group in self._project.default_groups()]
+        active += [f"extra-{len(name)}-{name}-{extra}" for extra in self._project.extras]
 
         def replace_conflict(match: re.Match[str]) -> str:
             return "os_name != ''" if (match[2] in active) == (match[1] == "==") else "os_name == ''"
@@ -132,7 +134,7 @@ class LockedProject:
     def _needed(self, applies: Callable[[str], bool] | None) -> list[Package]:
         """Returns the project and its dependencies. `applies`: evaluates a marker; `None` selects all platforms."""
         groups = self._root.get("dev-dependencies", {})
-        edges = [{"name": self._root["name"]}]
+        edges = [{"name": self._root["name"], "extra": self._project.extras}]
         edges += [edge for group in self._project.default_groups() for edge in groups.get(group, [])]
         found: dict[int, Package] = {}
         visited: set[tuple[int, str]] = set()

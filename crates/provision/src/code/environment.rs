@@ -14,6 +14,7 @@ use serde::Deserialize;
 
 use super::installer::{Requirements, Target, last_lines};
 use super::program::run_program;
+use super::progress::StepReport;
 use super::{CodeError, disk};
 use crate::isolation::Launcher;
 use crate::secrets::{ProcessSecrets, StageSecrets};
@@ -150,6 +151,7 @@ impl Recipe {
         path: &Path,
         cache: Option<&Path>,
         secrets: &ProcessSecrets,
+        steps: &StepReport,
     ) -> Result<(), CodeError> {
         let tool = if has_uv(env).await { "uv" } else { "pip" };
         let requirements = self.requirements.lines.len();
@@ -163,6 +165,7 @@ impl Recipe {
             cuda_version: self.cuda_version.as_deref(),
             variables: &self.variables,
             secrets,
+            steps,
         };
         let installed = self.requirements.install(env, &self.installer, &target).await;
         let installed = installed.map_err(|mut problem| {
@@ -173,6 +176,7 @@ impl Recipe {
             }
         })?;
         let variables_id = installed.uses_variables.then(|| self.variables_id());
+        steps.set("writing to disk");
         disk::run(path, move |path| finish(path, variables_id)).await?;
         tracing::info!(path = %path.display(), tool, "Python environment is ready");
         Ok(())

@@ -10,13 +10,14 @@ use serde::{Deserialize, Serialize, Serializer};
 use tokio::process::Command;
 
 use super::embedded::{add_program, modules};
-use super::program::run_with_mask;
+use super::program::run_and_observe;
+use super::progress::StepReport;
 use crate::inherited_env::InheritedEnv;
 use crate::isolation::{Launcher, explain_denial};
 use crate::secrets::ProcessSecrets;
 
-const MODULES: [(&str, &str); 9] = modules!(
-    "mosec_installer": "inputs", "indexes", "credentials", "environment", "installer", "project", "uv_lock",
+const MODULES: [(&str, &str); 10] = modules!(
+    "mosec_installer": "steps", "inputs", "indexes", "credentials", "environment", "installer", "project", "uv_lock",
     "conda", "main"
 );
 /// Maximum number of lines of a program's output that an error contains.
@@ -43,6 +44,8 @@ pub struct RequirementInputs {
     pub has_directory: bool,
     /// Some of the requirements that can change without a change of the bundle, such as URLs without a hash.
     pub unpinned: Vec<String>,
+    /// Some packages in files that may be meant as paths: the place, the name and the directory of the file.
+    pub local_names: Vec<(String, String, String)>,
     /// Names in references such as `${NAME}`.
     pub variables: Vec<String>,
     /// `requires-python` of the project. Empty if there is none.
@@ -69,6 +72,8 @@ pub(super) struct Target<'a> {
     pub(super) variables: &'a BTreeMap<String, String>,
     #[serde(serialize_with = "names_and_dir")]
     pub(super) secrets: &'a ProcessSecrets,
+    #[serde(skip)]
+    pub(super) steps: &'a StepReport,
 }
 
 /// Writes the names of the variables with secrets, and their directory. The values are only in the environment.
@@ -102,14 +107,7 @@ pub(super) async fn activate(
     /// The scripts only set variables, but the disk may be slow.
     const TIMEOUT: Duration = Duration::from_secs(120);
     let request = serde_json::json!({"activate": prefix.to_string_lossy(), "has_workers": has_workers});
-    run(
-        env,
-        env.worker(python),
-        &request,
-        &ProcessSecrets::default(),
-        TIMEOUT,
-    )
-    .await
+    run(env, env.worker(python), &request, None, TIMEOUT).await
 }
 
 #[derive(Serialize)]
@@ -167,9 +165,7 @@ impl Requirements {
             requirements: self,
             target,
         };
-        let no_secrets = ProcessSecrets::default();
-        let secrets = target.map_or(&no_secrets, |target| target.secrets);
-        run(env, env.installer(python), &request, secrets, timeout).await
+        run(env, env.installer(python), &request, target, timeout).await
     }
 }
 
@@ -177,9 +173,11 @@ async fn run<T: DeserializeOwned>(
     env: &Launcher,
     mut command: Command,
     request: &impl Serialize,
-    secrets: &ProcessSecrets,
+    target: Option<&Target<'_>>,
     timeout: Duration,
 ) -> Result<T, String> {
+    let no_secrets = ProcessSecrets::default();
+    let secrets = target.map_or(&no_secrets, |target| target.secrets);
     let python = command.as_std().get_program().display().to_string();
     add_program(&mut command, &MODULES, request)?;
     command
@@ -187,7 +185,12 @@ async fn run<T: DeserializeOwned>(
         .env_remove("VIRTUAL_ENV")
         .env_remove("PYTHONHOME");
     secrets.add_to(&mut command);
-    let result = run_with_mask(&mut command, timeout, &secrets.mask).await?;
+    let observe = |output: &[u8]| {
+        if let Some(target) = target {
+            target.steps.handle_output(output);
+        }
+    };
+    let result = run_and_observe(&mut command, timeout, &secrets.mask, observe).await?;
     match last_lines(&result.stderr) {
         // Packages of the interpreter may print something when it starts.
         _ if result.status.success() => {

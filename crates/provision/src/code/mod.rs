@@ -16,6 +16,7 @@ mod integrity;
 pub(crate) mod no_follow;
 mod package_cache;
 pub(crate) mod program;
+mod progress;
 mod repair;
 pub(crate) mod space;
 mod sync;
@@ -45,6 +46,7 @@ pub use self::installer::{RequirementInputs, Requirements};
 pub use self::integrity::Start;
 pub(crate) use self::integrity::pause_after;
 use self::integrity::{CheckedDirs, DirUse, Inventory};
+use self::progress::Progress;
 use self::repair::Provided;
 pub use self::sync::{REMOVAL_DELAY, sync_with_topology};
 use crate::inherited_env::InheritedEnv;
@@ -166,7 +168,7 @@ impl PreparedCode {
 ///
 /// The name is set by [`CodeStore::of_pipeline`], and the start by [`CodeStore::for_start`].
 #[derive(Clone)]
-pub struct CodeStore(Arc<Inner>, Option<PipelineName>, Option<Start>);
+pub struct CodeStore(Arc<Inner>, Option<PipelineName>, Option<Start>, Progress);
 
 struct Inner {
     dir: PathBuf,
@@ -217,18 +219,23 @@ impl CodeStore {
             bundle_owners: Mutex::default(),
             dir,
         };
-        Ok(Self(Arc::new(inner), None, None))
+        Ok(Self(Arc::new(inner), None, None, Progress::default()))
     }
 
     /// Returns the part of the store that a pipeline uses.
     pub fn of_pipeline(&self, name: &PipelineName) -> Self {
-        Self(self.0.clone(), Some(name.clone()), self.2)
+        Self(self.0.clone(), Some(name.clone()), self.2, self.3.clone())
     }
 
     /// Returns a store that also checks and repairs the files, because a process will use them.
     #[must_use]
     pub fn for_start(self, start: Start) -> Self {
-        Self(self.0, self.1, Some(start))
+        Self(self.0, self.1, Some(start), self.3.for_start())
+    }
+
+    /// Returns the step of the installation for which this start waits, such as `resolving (0:12)`, or an empty text.
+    pub fn installation_step(&self) -> String {
+        self.3.describe(std::time::Instant::now())
     }
 
     /// Returns the name of the directory for a hash.
@@ -443,6 +450,7 @@ impl CodeStore {
         recipe: &Recipe,
         may_use_cache: bool,
     ) -> Result<CachePin, CodeError> {
+        self.3.follow(self.0.environments.path(name));
         // Installers would take the old content of a URL from their cache.
         let lines = &recipe.requirements.lines;
         let is_reinstalled = lines.iter().any(|line| line.starts_with(REINSTALL_COMMENT));
@@ -462,8 +470,11 @@ impl CodeStore {
     }
 
     async fn install(&self, recipe: &Recipe, path: &Path, uses_cache: bool) -> Result<(), CodeError> {
+        let steps = self.3.begin(path);
+        steps.set("waiting for other installations");
         // The semaphore is never closed.
         let _permit = self.0.installations.acquire().await;
+        steps.set("creating the environment");
         // A sandbox can only allow a directory that exists.
         disk::create_dir(path).await?;
         let mut own: Vec<_> = recipe
@@ -486,7 +497,7 @@ impl CodeStore {
         let cache_dir = cache.as_ref().map(|cache| cache.path.as_path());
         own.extend(cache_dir.map(Path::to_owned));
         recipe
-            .create(&self.launcher(own).await?, path, cache_dir, &secrets)
+            .create(&self.launcher(own).await?, path, cache_dir, &secrets, &steps)
             .await
     }
 

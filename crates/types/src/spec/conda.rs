@@ -14,19 +14,35 @@ pub const SELECTOR: &str = " # [";
 pub const WORKER_PYTHONS: Range<u32> = 11..100;
 
 /// Packages of conda-forge, their other names in Debian, and the programs and libraries that errors mention.
-const COMMON: [(&str, &[&str], &[&str]); 11] = [
+const COMMON: [(&str, &[&str], &[&str]); 15] = [
     ("libgl", &["libgl1", "libgl1-mesa-glx"], &["libGL.so.1"]),
     (
         "libglib",
-        &["libglib2.0-0"],
+        &["libglib2.0-0", "libglib2.0-0t64"],
         &["libglib-2.0.so.0", "libgthread-2.0.so.0"],
     ),
     ("xorg-libsm", &["libsm6"], &["libSM.so.6"]),
     ("xorg-libxext", &["libxext6"], &["libXext.so.6"]),
+    (
+        "xorg-libxrender",
+        &["libxrender1", "libxrender-dev"],
+        &["libXrender.so.1"],
+    ),
+    ("libgomp", &["libgomp1"], &["libgomp.so.1"]),
+    ("libmagic", &["libmagic1", "libmagic-dev"], &["libmagic"]),
+    ("sox", &["libsox-dev", "libsox-fmt-all"], &["sox"]),
     ("ffmpeg", &[], &["ffmpeg", "ffprobe"]),
-    ("tesseract", &["tesseract-ocr"], &["tesseract"]),
+    (
+        "tesseract",
+        &["tesseract-ocr", "tesseract-ocr-eng", "libtesseract-dev"],
+        &["tesseract"],
+    ),
     ("poppler", &["poppler-utils"], &["pdfinfo", "pdftoppm"]),
-    ("libsndfile", &["libsndfile1"], &["libsndfile.so", "sndfile"]),
+    (
+        "libsndfile",
+        &["libsndfile1", "libsndfile1-dev"],
+        &["libsndfile.so", "sndfile"],
+    ),
     (
         "portaudio",
         &["libportaudio2", "portaudio19-dev"],
