@@ -25,6 +25,13 @@ pub(crate) fn parse_spec(spec: Option<proto::PipelineSpec>) -> Result<PipelineSp
             format!("{model} is not pinned: set its `{key}`"),
         ));
     }
+    let mut images = spec.stages.iter().filter_map(|stage| stage.image());
+    if let Some(image) = images.find(|image| !image.is_pinned()) {
+        return Err(invalid(
+            "image",
+            format!("{image} is not pinned: set its `digest`"),
+        ));
+    }
     check_size(&spec)?;
     Ok(spec)
 }

@@ -253,6 +253,12 @@ features! {
         format: 6,
         is_needed_by: |spec| engines(spec).any(|engine| engine.busy_status.is_some()),
     },
+    /// [`EngineSpec::image`].
+    Image = Declaration {
+        name: "image",
+        format: 6,
+        is_needed_by: |spec| engines(spec).any(|engine| engine.image.is_some()),
+    },
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use mosec_types::feature::Feature;
 use mosec_types::spec::{
-    Batching, Delivery, EngineRules, EngineSpec, JobSpec, ModelFiles, Protocol, PythonSource, SecretUse,
-    Spread,
+    Batching, Delivery, EngineRules, EngineSpec, ImageSpec, JobSpec, ModelFiles, Protocol, PythonSource,
+    SecretUse, Spread,
 };
 use mosec_types::units::to_millis;
 use mosec_types::{KeyPolicy, PipelineSpec, RouteSpec, StageSpec};
@@ -374,6 +374,28 @@ impl From<proto::ModelFiles> for ModelFiles {
     }
 }
 
+impl From<ImageSpec> for proto::ImageSpec {
+    fn from(image: ImageSpec) -> Self {
+        Self {
+            name: image.name,
+            digest: image.digest,
+            local_id: image.local_id,
+            port: image.port,
+        }
+    }
+}
+
+impl From<proto::ImageSpec> for ImageSpec {
+    fn from(message: proto::ImageSpec) -> Self {
+        Self {
+            name: message.name,
+            digest: message.digest,
+            local_id: message.local_id,
+            port: message.port,
+        }
+    }
+}
+
 impl From<&EngineSpec> for proto::EngineSpec {
     fn from(engine: &EngineSpec) -> Self {
         Self {
@@ -390,6 +412,7 @@ impl From<&EngineSpec> for proto::EngineSpec {
             sessions: engine.sessions.clone().map(Into::into),
             health_contains: engine.health_contains.clone(),
             busy_status: engine.busy_status,
+            image: engine.image.clone().map(Into::into),
         }
     }
 }
@@ -404,6 +427,7 @@ impl TryFrom<proto::EngineSpec> for EngineSpec {
             health: message.health,
             health_contains: message.health_contains,
             busy_status: message.busy_status,
+            image: message.image.map(Into::into),
             start_timeout: Duration::from_millis(message.start_timeout_ms),
             affinity: affinity.transpose()?,
             include_usage: message.include_usage,

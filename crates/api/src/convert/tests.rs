@@ -53,11 +53,13 @@ prop_compose! {
         sessions in prop::option::of("cookie|(header|field):[a-zA-Z-]{1,9}"),
         health_contains in prop::collection::vec("[A-Z]{1,6}", 0..3),
         busy_status in prop::option::of(400..600_u32),
+        image in prop::option::of(("[a-z]{1,6}", "[a-f]{0,2}", "[0-9]{0,2}", prop::option::of(1..9_u32))),
     ) -> EngineSpec {
         let sessions = sessions.map(|text| text.try_into().unwrap());
         let rules = EngineRules { strict_health, safe_retries, check_forwarded, redirect_root };
         let affinity = affinity.map(|text| text.try_into().unwrap());
-        EngineSpec { command, health, start_timeout, affinity, rules, include_usage, sticky_responses, sessions, health_contains, busy_status }
+        let image = image.map(|(name, digest, local_id, port)| mosec_types::spec::ImageSpec { name, digest, local_id, port });
+        EngineSpec { image, command, health, start_timeout, affinity, rules, include_usage, sticky_responses, sessions, health_contains, busy_status }
     }
 }
 

@@ -9,12 +9,11 @@ pub mod table;
 use std::collections::BTreeMap;
 
 use mosec_types::resources::VISIBLE_DEVICES;
-use mosec_types::spec::{DEFAULT_CALLER_CONCURRENCY, EngineSpec, MAX_REPLICAS, Spread};
+use mosec_types::spec::{DEFAULT_CALLER_CONCURRENCY, EngineSpec, ImageSpec, MAX_REPLICAS, Spread};
 use mosec_types::{StageIndex, StageSpec};
 use serde_json::json;
 
 use self::env::PlainEnv;
-use self::setting::Setting;
 use crate::read::{Fields, FromNode, Reader, placeholder};
 use crate::schema;
 use crate::yaml::{Node, Value};
@@ -57,7 +56,7 @@ impl FromNode for StageDraft {
     }
 }
 
-/// Returns a stage with the defaults for its `worker` or `engine`. Rejects keys that only apply to the other one.
+/// Returns a stage with the defaults for its `worker`, `engine` or `image`. Rejects keys that only apply to the others.
 fn read_program(reader: &mut Reader, fields: &Fields<'_>) -> StageSpec {
     let only_for = |program| {
         let settings = table::ALL
@@ -66,10 +65,19 @@ fn read_program(reader: &mut Reader, fields: &Fields<'_>) -> StageSpec {
         Vec::from_iter(settings.map(|setting| setting.key.name))
     };
     let command: Option<String> = reader.optional(fields, "engine");
-    match (fields.contains("worker"), fields.contains("engine")) {
+    let image = reader.optional::<String>(fields, "image").map(ImageSpec::new);
+    if !fields.contains("image") {
+        let problem = "only applies to stages with `image`: remove it";
+        reader.reject(fields, &only_for("image"), problem);
+    }
+    let is_engine = fields.contains("engine") || fields.contains("image");
+    match (fields.contains("worker"), is_engine) {
         (true, true) => {
             let problem = "expected `worker` or `engine`, found both: remove one";
             reader.reject(fields, &["engine"], problem);
+            let problem =
+                "cannot contain a `worker`: remove one, and list the packages of a worker in `requirements`";
+            reader.reject(fields, &["image"], problem);
         }
         (true, false) => {
             let problem = "only applies to stages with `engine`: remove it";
@@ -82,7 +90,11 @@ fn read_program(reader: &mut Reader, fields: &Fields<'_>) -> StageSpec {
                 let problem = "needs the capacity of the engine: set `max_concurrency` to the requests that one replica serves well";
                 reader.reject(fields, &["max_replicas"], problem);
             }
-            return StageSpec::with_engine("", EngineSpec::new(command.unwrap_or_default()));
+            let engine = EngineSpec {
+                image,
+                ..EngineSpec::new(command.unwrap_or_default())
+            };
+            return StageSpec::with_engine("", engine);
         }
         (false, false) => {}
     }
@@ -143,9 +155,17 @@ impl StageDraft {
 /// Returns the JSON Schema of a stage.
 pub(super) fn schema() -> serde_json::Value {
     let mut stage = schema::map(table::ALL.iter().map(|setting| &setting.key), &["name"]);
-    stage["oneOf"] = json!([{"required": ["worker"]}, {"required": ["engine"]}]);
-    let dependency = |setting: &Setting| Some((setting.key.name, vec![setting.requires?]));
-    stage["dependentRequired"] = table::ALL.iter().filter_map(dependency).collect();
+    let is_engine = json!({"anyOf": [{"required": ["engine"]}, {"required": ["image"]}]});
+    stage["oneOf"] = json!([{"required": ["worker"]}, is_engine]);
+    stage["if"] = json!({"required": ["image"]});
+    stage["else"] = json!({"properties": {"engine": {"pattern": r"\{(socket|port)\}"}}});
+    for setting in table::ALL.iter() {
+        match setting.requires {
+            Some("engine") => stage["dependentSchemas"][setting.name()] = is_engine.clone(),
+            Some(key) => stage["dependentRequired"][setting.name()] = json!([key]),
+            None => {}
+        }
+    }
     stage["dependentRequired"]["target_load"] = json!(["max_replicas"]);
     stage
 }

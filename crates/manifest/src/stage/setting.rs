@@ -15,7 +15,7 @@ use crate::schema::Key;
 /// A key of a stage, and its place in the specification.
 pub struct Setting {
     pub(super) key: Key,
-    /// `worker` or `engine`, if the setting only applies to stages with this key.
+    /// `worker`, `engine` or `image`, if the setting only applies to stages with this key. An image is also an engine.
     pub(super) requires: Option<&'static str>,
     pub(super) read: Box<Read>,
     show: fn(&StageSpec) -> Option<Shown>,
@@ -54,6 +54,14 @@ impl Key {
                     store(engine, value);
                 }
             })
+        }
+    }
+
+    /// Like [`Self::read`], but only stages with an image accept the key.
+    pub(super) fn read_for_image<T: FromNode + 'static>(self, store: fn(&mut StageSpec, T)) -> Setting {
+        Setting {
+            requires: Some("image"),
+            ..self.read(store)
         }
     }
 

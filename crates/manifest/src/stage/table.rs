@@ -8,8 +8,8 @@ use std::sync::LazyLock;
 use mosec_types::StageSpec;
 use mosec_types::resources::{MAX_GPUS, WHOLE_CPU, WHOLE_GPU};
 use mosec_types::spec::{
-    DEFAULT_ATTEMPTS, DEFAULT_HEALTH_PATH, EngineRules, MAX_ATTEMPTS, MAX_BATCH_SIZE, MAX_CONCURRENCY,
-    MAX_REPLICAS, MAX_SPREADS,
+    DEFAULT_ATTEMPTS, DEFAULT_HEALTH_PATH, EngineRules, IMAGE_SECRET, MAX_ATTEMPTS, MAX_BATCH_SIZE,
+    MAX_CONCURRENCY, MAX_REPLICAS, MAX_SPREADS, SecretUse,
 };
 use serde_json::json;
 
@@ -23,14 +23,21 @@ use crate::schema::{Key, NUMBER, any_case};
 
 /// All settings, in the order in which they are read.
 pub static ALL: LazyLock<Vec<Setting>> = LazyLock::new(|| {
-    let groups = [basics(), resources(), placement(), limits(), engines()];
+    let groups = [
+        basics(),
+        resources(),
+        placement(),
+        limits(),
+        engines(),
+        containers(),
+    ];
     groups.into_iter().flatten().collect()
 });
 
 /// Returns the keys that a stage with a worker accepts.
 pub fn worker_keys() -> Vec<&'static str> {
     ALL.iter()
-        .filter(|setting| setting.name() != "engine" && setting.requires != Some("engine"))
+        .filter(|setting| !["engine", "image"].contains(&setting.requires.unwrap_or(setting.name())))
         .map(Setting::name)
         .collect()
 }
@@ -46,7 +53,7 @@ fn basics() -> Vec<Setting> {
             .read_first(),
         Key::text("worker")
             .with("pattern", "^[^:]+:[^:]+$")
-            .help("`module:Class` of a subclass of `mosec.Worker`. A stage needs this or `engine`.")
+            .help("`module:Class` of a subclass of `mosec.Worker`. A stage needs this, `engine` or `image`.")
             .read_first()
             .show(|stage| {
                 let class = format!("{}:{}", stage.module, stage.class);
@@ -61,14 +68,22 @@ fn basics() -> Vec<Setting> {
                  stage `rerank` as its argument `score`.",
             )
             .read_into_draft(|draft, calls| draft.calls = calls),
+        Key::text("image")
+            .with("pattern", "^[a-zA-Z0-9][^ ]*$")
+            .help("Container image that runs as an engine, such as `registry.example.com/team/app:1.0`.")
+            .read_first()
+            .show(|stage| Some(Shown::plain(stage.image()?.to_string()))),
         Key::text("engine")
-            .with("pattern", r"\{(socket|port)\}")
             .help(
                 "Command that starts an HTTP server instead of a worker, without a shell. The server must \
-                 listen on the Unix socket `{socket}`, or on `{port}` of 127.0.0.1.",
+                 listen on the Unix socket `{socket}`, or on `{port}` of 127.0.0.1. With `image`, these are the \
+                 arguments of the container.",
             )
             .read_first()
-            .show(|stage| Some(Shown::plain(&stage.engine.as_ref()?.command))),
+            .show(|stage| {
+                let command = &stage.engine.as_ref()?.command;
+                (!command.is_empty()).then(|| Shown::plain(command))
+            }),
         Key::count("replicas")
             .with("maximum", MAX_REPLICAS)
             .with("default", 1)
@@ -357,6 +372,28 @@ fn engines() -> Vec<Setting> {
                     .sticky_responses
                     .then(|| Shown::plain(true))
             }),
+    ]
+}
+
+/// Settings that only stages with an image have.
+fn containers() -> Vec<Setting> {
+    vec![
+        Key::count("port")
+            .with("maximum", u16::MAX)
+            .help("Port on which the server listens inside its container. The default is the only port that the image exposes.")
+            .read_for_image(|stage, port| {
+                if let Some(image) = stage.engine.as_mut().and_then(|engine| engine.image.as_mut()) {
+                    image.port = Some(port);
+                }
+            })
+            .show(|stage| stage.image()?.port.map(Shown::plain)),
+        Key::text("image_secret")
+            .help("Name of a secret with `USER:PASSWORD` for the registry of the image.")
+            .read_for_image(|stage, name| {
+                let as_file = false;
+                stage.secrets.insert(IMAGE_SECRET.into(), SecretUse { name, as_file });
+            })
+            .show(|stage| Some(Shown::plain(&stage.secrets.get(IMAGE_SECRET)?.name))),
     ]
 }
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::setting::{Shown, values};
+use super::setting::{Setting, Shown, values};
 use super::*;
 use crate::manifest::Manifest;
 
@@ -35,6 +35,7 @@ fn numbers_sizes_and_times_are_shown_as_they_were_read() {
         };
         let program = match (key.name, requires) {
             (_, Some("engine")) => "engine: 'serve {port}'",
+            (_, Some("image")) => "image: app",
             ("gpu_memory", _) => "worker: 'm:A', gpus: 1",
             _ => "worker: 'm:A'",
         };

@@ -237,6 +237,7 @@ fn an_engine_needs_only_its_command() {
         sticky_responses: false,
         health_contains: Vec::new(),
         busy_status: None,
+        image: None,
         sessions: None,
     };
     assert_eq!(spec.stages, [StageSpec::with_engine("qwen", engine)]);
@@ -290,6 +291,7 @@ routes:
         sticky_responses: true,
         health_contains: vec!["READY".into()],
         busy_status: Some(409),
+        image: None,
         sessions: Some(mosec_types::spec::Sessions::Field("taskId".into())),
         rules: EngineRules {
             strict_health: true,

@@ -118,7 +118,7 @@ fn stage_fields(spec: &PipelineSpec, stage: &StageSpec, has_steps: bool) -> Valu
 fn env(stage: &StageSpec) -> Value {
     let of_replica = |plain: &BTreeMap<String, String>| -> Value {
         let plain = plain.iter().filter(|(name, _)| !name.starts_with(INTERNAL));
-        let secrets = stage.secrets.iter().map(|(name, used)| match used.as_file {
+        let secrets = stage.secret_variables().map(|(name, used)| match used.as_file {
             true => (name, json!({"secret_file": used.name})),
             false => (name, json!({"secret": used.name})),
         });

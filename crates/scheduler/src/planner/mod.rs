@@ -34,6 +34,7 @@ pub mod usage;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mosec_types::feature::Feature;
+use mosec_types::spec::{CONTAINER_RUNTIMES, CONTAINERS_LABEL};
 use mosec_types::topology::{Deployment, Node, NodeHealth, Placement};
 use mosec_types::{NodeId, PipelineSpec, ReplicaId, StageIndex, StageSpec};
 
@@ -221,6 +222,11 @@ fn coverage(input: Input<'_>, plan: &Plan) -> Coverage {
 
 /// Returns the first label that the stage requires and the node lacks.
 fn label_obstacle(spec: &StageSpec, node: &Node) -> Option<Obstacle> {
+    let runs_containers =
+        || label_value(node, CONTAINERS_LABEL).is_some_and(|it| CONTAINER_RUNTIMES.contains(&it));
+    if spec.image().is_some() && !runs_containers() {
+        return Some(Obstacle::NoContainers);
+    }
     spec.node_selector.iter().find_map(|(key, wanted)| {
         let found = label_value(node, key);
         let differs = found != Some(wanted.as_str());

@@ -41,6 +41,8 @@ pub enum Obstacle {
         wanted: String,
         found: Option<String>,
     },
+    /// The stage has an image, and the agent has no container runtime.
+    NoContainers,
     /// The node lacks a label for which the stage has a `spread` limit.
     NoSpreadLabel {
         key: String,
@@ -93,6 +95,9 @@ impl fmt::Display for Obstacle {
                 wanted,
                 found: Some(found),
             } => write!(f, "has label {key}={found}, not {wanted}"),
+            Self::NoContainers => {
+                f.write_str("runs no images (start its agent with --containers docker or podman)")
+            }
             Self::NoSpreadLabel { key } => write!(f, "has no label {key}, which spread requires"),
             Self::Spread { key, value, max } => {
                 write!(f, "has {key}={value}, where the spread limit of {max} is reached")

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Problems, is_header_name, millis};
+use super::{ImageSpec, Problems, is_header_name, millis};
 
 /// Default of [`EngineSpec::health`]. Most inference engines provide this path.
 pub const DEFAULT_HEALTH_PATH: &str = "/health";
@@ -55,6 +55,9 @@ pub struct EngineSpec {
     /// Status with which the engine refuses a request before any work. Gateways queue such a request again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub busy_status: Option<u32>,
+    /// If set, the engine runs in a container. `command` then has the arguments that follow the image, and may be empty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<ImageSpec>,
 }
 
 /// Rules that release 0.1.0 did not have. They are off in its revisions, and its processes ignore them.
@@ -190,19 +193,25 @@ impl EngineSpec {
             sessions: None,
             health_contains: Vec::new(),
             busy_status: None,
+            image: None,
         }
     }
 
     pub(super) fn validate(&self, at: &str, problems: &mut Problems) {
         let command = &self.command;
         problems.check(
-            ADDRESS_PLACEHOLDERS.iter().any(|name| command.contains(name)),
+            self.image.is_some() || ADDRESS_PLACEHOLDERS.iter().any(|name| command.contains(name)),
             &format!("{at}.command"),
             || {
                 format!(
                     "expected {{socket}} or {{port}} in the command, so that the engine listens where requests are sent, found {command:?}"
                 )
             },
+        );
+        problems.check(
+            self.image.is_none() || !command.contains("{socket}"),
+            &format!("{at}.command"),
+            || format!("expected {{port}} instead of {{socket}}, because a container gets requests over TCP, found {command:?}"),
         );
         problems.check(can_be_split(command), &format!("{at}.command"), || {
             format!("expected a closing quote for each opening one, and no backslash at the end, found {command:?}")

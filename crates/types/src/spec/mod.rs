@@ -4,6 +4,7 @@ mod calls;
 pub mod conda;
 mod engine;
 mod header;
+mod image;
 mod jobs;
 pub(crate) mod millis;
 mod model_files;
@@ -34,6 +35,9 @@ pub use self::engine::{
     DEFAULT_START_TIMEOUT, EngineRules, EngineSpec, Sessions,
 };
 use self::header::is_header_name;
+pub use self::image::{
+    CONTAINER_RUNTIMES, CONTAINERS_LABEL, DEFAULT_REGISTRY, IMAGE_SECRET, ImageName, ImageSpec,
+};
 pub use self::jobs::MAX_PARALLEL_JOBS;
 pub use self::model_files::{MAX_FILE_PATTERNS, MAX_MODEL_REPOS, ModelFiles, ModelKind};
 pub use self::models::{MAX_MODEL_BYTES, MAX_MODELS, MODELS_PATH};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{PipelineSpec, Problems, SecretUse, StageSpec};
+use super::{IMAGE_SECRET, PipelineSpec, Problems, SecretUse, StageSpec};
 use crate::id::SecretName;
 use crate::resources::VISIBLE_DEVICES;
 
@@ -47,6 +47,9 @@ impl StageSpec {
             format!("expected at most {MAX_SECRETS} variables with secrets, found {count}")
         });
         for (variable, used) in self.secrets.iter().take(MAX_SECRETS) {
+            if variable == IMAGE_SECRET && self.image().is_some() {
+                continue;
+            }
             let is_name = !variable.is_empty() && !variable.contains(|c: char| c == '=' || c.is_control());
             let problem = if !is_name {
                 "expected the name of a variable, without '=' and control characters"

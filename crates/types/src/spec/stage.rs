@@ -399,6 +399,7 @@ impl StageSpec {
             self.validate_preload(&format!("{at}.preload"), problems);
         }
         self.validate_secrets(at, problems);
+        self.validate_image(at, problems);
         self.validate_scaling(at, problems);
         let sets =
             |name: &str| self.secrets.contains_key(name) || self.env.iter().any(|env| env.contains_key(name));

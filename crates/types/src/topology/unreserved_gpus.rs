@@ -31,7 +31,8 @@ pub fn unreserved_gpu_users(deployments: &[Deployment]) -> impl Iterator<Item = 
         let selects = stage
             .env_of(at.replica)
             .is_some_and(|env| env.contains_key(VISIBLE_DEVICES));
-        (!selects).then_some(UnreservedGpuUser {
+        // A container sees only the GPUs that it has reserved.
+        (!selects && stage.image().is_none()).then_some(UnreservedGpuUser {
             deployment,
             stage: &stage.name,
             node: &at.node,
