@@ -1,4 +1,4 @@
-//! `mosectl manifest`: prints the manifest of a script.
+//! `mosectl manifest`: prints the manifest of a script, or one to begin with for a project of another server.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -10,14 +10,16 @@ use mosec_manifest::Manifest;
 use mosec_manifest::write::{Extras, to_yaml};
 
 use crate::deploy::load::{SpecOptions, describe_script, extension_of};
+use crate::deploy::starter::Starter;
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   mosectl manifest server.py > pipeline.yaml
-  mosectl manifest server.py --name ocr -- --timeout 5000    with the arguments that you pass to `deploy`")]
+  mosectl manifest server.py --name ocr -- --timeout 5000    with the arguments that you pass to `deploy`
+  mosectl manifest . > pipeline.yaml                         for an app or a project with a Dockerfile")]
 pub struct Args {
-    /// MOSEC script, or a directory that contains a server.py.
+    /// MOSEC script, a directory that contains a server.py, or the app or directory of another kind of project.
     script: PathBuf,
     #[command(flatten)]
     spec: SpecOptions,
@@ -25,16 +27,38 @@ pub struct Args {
 
 pub(crate) fn run(args: &Args) -> Result {
     let mut file = args.script.clone();
-    if file.is_dir() {
+    if file.join("server.py").is_file() {
         file.push("server.py");
     }
-    if extension_of(&file) != "py" {
+    match Starter::find(&file) {
+        Some(starter) if starter.starts_itself() || extension_of(&file) != "py" => {
+            print_starter(starter, args)
+        }
+        // Only running the script shows whether an installed package starts our server for it.
+        Some(starter) => print_script(&file, args).or_else(|_| print_starter(starter, args)),
+        None if file.is_dir() => print_script(&file.join("server.py"), args),
+        None => print_script(&file, args),
+    }
+}
+
+fn print_starter(mut starter: Starter, args: &Args) -> Result {
+    if let Some(name) = &args.spec.name {
+        starter.name = name.to_string();
+    }
+    let base_dir = output_dir().unwrap_or_else(|| starter.dir.clone());
+    let source = relative_path(&starter.dir, &base_dir);
+    let text = starter.to_yaml(source.to_str().filter(|source| !source.is_empty()));
+    Ok(terminal::print(&text)?)
+}
+
+fn print_script(file: &Path, args: &Args) -> Result {
+    if extension_of(file) != "py" {
         return Err(Failure::usage(format!(
             "expected a .py script, found {}",
             file.display()
         )));
     }
-    let script = describe_script(&file, &args.spec)?;
+    let script = describe_script(file, &args.spec)?;
     let dir = Path::new(&script.spec.source.dir);
     let base_dir = output_dir().unwrap_or_else(|| dir.to_owned());
     let source = relative_path(dir, &base_dir);

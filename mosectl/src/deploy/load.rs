@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use mosec_bundle::Packed;
-use mosec_cli::failure::{Failure, Result};
+use mosec_cli::failure::{Exit, Failure, Result};
 use mosec_cli::terminal::{print_to_stderr, sanitize};
 use mosec_manifest::Manifest;
 use mosec_types::spec::MAX_SPEC_BYTES;
@@ -14,6 +14,7 @@ use mosec_types::{KeyPolicy, PipelineName, PipelineSpec, StageSpec, units};
 use super::interpreter::{has_mosec, is_installed};
 use super::routes::RouteChange;
 use super::script::{self, FlagDefaults, InspectedScript, InspectedWorker, MissingPackages};
+use super::starter::Starter;
 use super::{bundle, conda, requirements};
 
 /// Options for creating a pipeline from a file.
@@ -21,7 +22,7 @@ use super::{bundle, conda, requirements};
 pub(crate) struct SpecOptions {
     /// Name of the pipeline [default: `pipeline` of the script or manifest, or one derived from the script's path].
     #[arg(long)]
-    pub(super) name: Option<PipelineName>,
+    pub(crate) name: Option<PipelineName>,
     /// Serve the only route, or /inference, at this path. Use OLD=NEW for other routes. Can be repeated.
     #[arg(long = "route", value_name = "[OLD=]PATH")]
     pub(super) routes: Vec<RouteChange>,
@@ -38,7 +39,7 @@ pub(crate) struct SpecOptions {
     /// of the script, or its directory]. For a manifest, set its key `source` instead.
     #[arg(long = "source", value_name = "DIR", conflicts_with = "no_bundle")]
     source_dir: Option<PathBuf>,
-    /// Packages that the nodes install: a requirements file or a pyproject.toml [default: `requirements` of the script
+    /// Packages that the nodes install: a requirements file, pyproject.toml or pyproject.toml[EXTRA] [default: `requirements` of the script
     /// or manifest].
     #[arg(long, value_name = "FILE")]
     requirements: Option<PathBuf>,
@@ -158,7 +159,22 @@ pub(crate) fn load_spec(path: &Path, args: &SpecOptions) -> Result<PipelineSpec>
 
 /// Like [`load_spec`], but also returns the settings that a script has instead of flags.
 pub(super) fn load_with_defaults(path: &Path, args: &SpecOptions) -> Result<(PipelineSpec, FlagDefaults)> {
-    let file = &resolve_file(path)?;
+    let file = &resolve_file(path).map_err(|failure| explain(failure, path))?;
+    if let Some(starter) = Starter::find(file).filter(Starter::starts_itself) {
+        return Err(starter.into_failure(file, Exit::Failed));
+    }
+    load_file(file, args).map_err(|failure| explain(failure, file))
+}
+
+/// Replaces an error by a manifest to begin with, if `path` was written for another server.
+fn explain(failure: Failure, path: &Path) -> Failure {
+    match Starter::find(path) {
+        Some(starter) => starter.into_failure(path, failure.exit),
+        None => failure,
+    }
+}
+
+fn load_file(file: &Path, args: &SpecOptions) -> Result<(PipelineSpec, FlagDefaults)> {
     let (mut spec, defaults) = match extension_of(file).as_str() {
         "py" => from_script(file, args)?,
         "yaml" | "yml" if args.source_dir.is_some() => {

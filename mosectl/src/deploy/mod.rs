@@ -22,6 +22,7 @@ mod resets;
 mod rollout_deadline;
 pub(crate) mod routes;
 pub mod script;
+pub(crate) mod starter;
 pub(crate) mod weights;
 
 use std::path::Path;

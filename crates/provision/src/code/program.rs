@@ -45,19 +45,11 @@ impl Drop for ProcessGroup {
 ///
 /// Returns a message if the program cannot be started or takes longer than `timeout`.
 pub(crate) async fn run_program(command: &mut Command, timeout: Duration) -> Result<ProgramResult, String> {
-    run_with_mask(command, timeout, &Mask::default()).await
+    run_and_observe(command, timeout, &Mask::default(), |_| {}).await
 }
 
-/// Like [`run_program`], but masks the standard error before it is cut.
-pub(crate) async fn run_with_mask(
-    command: &mut Command,
-    timeout: Duration,
-    mask: &Mask,
-) -> Result<ProgramResult, String> {
-    run_and_observe(command, timeout, mask, |_| {}).await
-}
-
-/// Like [`run_with_mask`], but calls `observe` with the end of the standard output whenever it grows.
+/// Like [`run_program`], but masks the standard error before it is cut, and calls `observe` with the end of the standard
+/// output whenever it grows.
 pub(crate) async fn run_and_observe(
     command: &mut Command,
     timeout: Duration,
