@@ -57,6 +57,7 @@ OF_ENGINES = {
     "health_contains": ["READY", ['"status": "ok"', "1"]],
     "busy_status": [409, 503],
     "affinity": ["prompt", "header:X-User"],
+    "host_header": ["localhost", "app.example.com"],
     "sessions": ["cookie", "header:X-Session", "field:task_id"],
 } | dict.fromkeys(["strict_health", "trust_forwarded", "redirect_root", "include_usage", "sticky_responses"], FLAGS)
 NEEDS = {

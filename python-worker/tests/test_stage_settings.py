@@ -127,7 +127,7 @@ def test_every_setting_reaches_the_specification(settings: Any, append: Any, bas
 
     parameters = inspect.signature(append).parameters
     defaults = {field.name: field.default for field in dataclasses.fields(settings)}
-    of_stage = set(parameters) - {"self", "route", "methods", "public", "models", "jobs", "protocol"}
+    of_stage = set(parameters) - {"self", "route", "methods", "public", "models", "jobs", "protocol", "host"}
     assert of_stage == set(defaults), f"`{append.__name__}` and the dataclass `{settings.__name__}` need the same names"
     assert [name for name, value in defaults.items() if value not in (parameters[name].default, MISSING)] == []
     names = set(defaults) - {"start_method"}

@@ -112,8 +112,12 @@ pub(super) fn route() -> Vec<Key> {
     let word = schema::any_case(&format!("({}|HEAD)", methods.join("|")));
     let method = json!({"anyOf": [{"enum": methods}, schema::matching(&format!(r"{word}(\s*,\s*{word})*"))]});
     vec![
+        Key::text("host").help(
+            "Host name, such as `app.example.com`. The route then gets only the requests for this name, and \
+             goes before the routes without a host.",
+        ),
         path("path").help(
-            "Path of the URL, unique in the cluster unless its routes have models. A route with an engine \
+            "Path of the URL, unique for its host unless its routes have models. A route with an engine \
              includes all paths below it.",
         ),
         Key::names("stages", &json!({"type": "string", "minLength": 1}))

@@ -40,7 +40,7 @@ pub fn normalize(spec: &PipelineSpec, replicas: &[u32]) -> PipelineSpec {
         spec.openapi = Some(document.to_string());
     }
     spec.routes
-        .sort_by_key(|route| (route.path.clone(), route.models.clone()));
+        .sort_by_key(|route| (route.address().into_owned(), route.models.clone()));
     for (stage, &scaled) in spec.stages.iter_mut().zip(replicas) {
         stage.replicas = scaled;
     }

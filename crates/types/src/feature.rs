@@ -241,6 +241,18 @@ features! {
         format: 6,
         is_needed_by: |spec| spec.stages.iter().any(|stage| stage.private_directory),
     },
+    /// [`RouteSpec::host`](crate::RouteSpec::host).
+    RouteHost = Declaration {
+        name: "host",
+        format: 6,
+        is_needed_by: |spec| spec.routes.iter().any(|route| route.host.is_some()),
+    },
+    /// [`EngineSpec::host_header`].
+    HostHeader = Declaration {
+        name: "host_header",
+        format: 6,
+        is_needed_by: |spec| engines(spec).any(|engine| engine.host_header.is_some()),
+    },
     /// [`EngineSpec::health_contains`].
     HealthContains = Declaration {
         name: "health_contains",

@@ -51,6 +51,7 @@ pub(crate) struct AccessLine {
 /// The route of a request, and its owner.
 pub(crate) struct RouteNames {
     pub(crate) path: String,
+    pub(crate) host: Option<String>,
     pub(crate) model: Option<String>,
     pub(crate) pipeline: String,
     pub(crate) revision: Revision,
@@ -128,6 +129,7 @@ impl AccessLine {
             method: self.method.as_deref(),
             path: self.path.as_deref(),
             route: route.map(|route| short(&route.path)),
+            host: route.and_then(|route| route.host.as_deref()),
             model: route.and_then(|route| route.model.as_deref()).map(short),
             pipeline: route.map(|route| route.pipeline.as_str()),
             revision: route.map(|route| route.revision.to_string()),
@@ -179,6 +181,8 @@ struct LineFields<'a> {
     method: Option<&'a str>,
     path: Option<&'a str>,
     route: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    host: Option<&'a str>,
     model: Option<&'a str>,
     pipeline: Option<&'a str>,
     /// A string as in other logs, because some stores allow only one type for each name.
@@ -239,6 +243,7 @@ mod tests {
             let mut line = AccessLine::of_request(CLIENT, &method.parse().unwrap(), &uri);
             line.key = Some(name.clone());
             line.route = Some(RouteNames {
+                host: None,
                 path: name.clone(),
                 model: Some(name.clone()),
                 pipeline: "p".repeat(64),

@@ -28,6 +28,9 @@ use crate::pages::tensors::{EXTENSIONS, SERVER_NAME, are_ready};
 use crate::request::inbound::Inbound;
 use crate::request::{self, Admitted, key_rejection};
 use crate::routing::route::JSON_LENGTH;
+use crate::routing::table::RouteTable;
+use crate::routing::table::hosts::RouteHost;
+use crate::routing::tensors::TensorRoutes;
 use crate::routing::weighted::PathRoutes;
 use crate::shared::Shared;
 
@@ -74,7 +77,7 @@ impl GrpcCall<'_> {
 
     fn is_server_ready(&self) -> bool {
         let table = self.shared.router.routes.load();
-        let models = &table.tensors.by_name;
+        let models = &table.for_tensors(&self.request.head).tensors.by_name;
         !models.is_empty() && are_ready(self.shared, models.values())
     }
 
@@ -85,8 +88,7 @@ impl GrpcCall<'_> {
         let is_healthy = match method {
             "ServerLive" => true,
             "ServerReady" => self.is_server_ready(),
-            "ModelReady" => table
-                .tensors
+            "ModelReady" => tensors_with(&table, RouteHost::of(&self.request.head), &name)
                 .find(&name, &version)
                 .is_ok_and(|it| are_ready(self.shared, [it])),
             _ => {
@@ -121,7 +123,9 @@ impl GrpcCall<'_> {
         shared.admission.reserve(&mut self.request.permits)?;
         // The message and its copy share a permit. With two, a large call would wait for itself.
         let mut permit = MemoryPermit::default();
-        let describe_limit = |start: &[u8]| describe_limit(shared, start, limit);
+        let host = self.request.head.extensions.get::<RouteHost>().cloned();
+        let describe_limit =
+            |start: &[u8]| describe_limit(shared, host.as_ref().map(|it| &*it.0), start, limit);
         let message = wire::read(shared, self.request, limit, describe_limit, &mut permit).await?;
         let size = message.len();
         let mut message = translate::decode(message)?;
@@ -210,7 +214,10 @@ impl GrpcCall<'_> {
         end: &str,
     ) -> Result<Admitted, GrpcError> {
         let router = &self.shared.router;
-        let found = router.routes.load().tensors.find(name, version).map(|_| ());
+        let host = RouteHost::of(&self.request.head);
+        let found = tensors_with(&router.routes.load(), host, name)
+            .find(name, version)
+            .map(|_| ());
         found.map_err(|text| GrpcError::new(ErrorCode::UnknownRoute, text))?;
         let head = &mut self.request.head;
         head.uri = [TENSOR_MODELS_PATH, name, end]
@@ -259,12 +266,23 @@ impl GrpcCall<'_> {
     }
 }
 
+/// Returns the routes among which the same call over HTTP would look for a model.
+fn tensors_with<'t>(table: &'t RouteTable, host: Option<&str>, name: &str) -> &'t TensorRoutes {
+    match host {
+        Some(_) => &table.for_path(host, &[TENSOR_MODELS_PATH, name].concat()).tensors,
+        None => &table.tensors,
+    }
+}
+
 /// Explains the limit of the model that the `start` of a message names. `applied`: the limit that the message exceeds.
-fn describe_limit(shared: &Shared, mut start: &[u8], applied: u64) -> String {
+fn describe_limit(shared: &Shared, host: Option<&str>, mut start: &[u8], applied: u64) -> String {
     let table = shared.router.routes.load();
     // Encoders write fields in the order of their numbers.
     let route = match take_field(&mut start) {
-        Ok((1, name)) => table.tensors.by_name.get(&*String::from_utf8_lossy(name)),
+        Ok((1, name)) => {
+            let name = String::from_utf8_lossy(name);
+            tensors_with(&table, host, &name).by_name.get(&*name)
+        }
         _ => None,
     };
     match route.and_then(PathRoutes::main_route) {

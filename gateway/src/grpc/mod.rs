@@ -25,7 +25,9 @@ use self::wire::GrpcError;
 pub(crate) use self::wire::to_status;
 use crate::http::errors;
 use crate::http::response::{self, HttpResponse};
+use crate::request::host;
 use crate::request::{self, inbound::Inbound};
+use crate::routing::table::hosts::RouteHost;
 use crate::shared::Shared;
 
 const SERVICE: &str = "/inference.GRPCInferenceService/";
@@ -67,8 +69,9 @@ pub(crate) fn handle<'a>(shared: &'a Arc<Shared>, request: &'a mut Inbound) -> B
 }
 
 async fn serve(shared: &Arc<Shared>, request: &mut Inbound) -> Result<HttpResponse, GrpcError> {
+    host::mark(shared, &shared.router.routes.load(), request);
     let uri = request.head.uri.clone();
-    let Some(method) = served_method(shared, uri.path()) else {
+    let Some(method) = served_method(shared, &request.head, uri.path()) else {
         return Box::pin(pass_on(shared, request)).await;
     };
     let deadline = wire::timeout(&request.head.headers).map(|time| Instant::now() + time);
@@ -94,15 +97,15 @@ async fn serve(shared: &Arc<Shared>, request: &mut Inbound) -> Result<HttpRespon
 /// Returns the method for [`GrpcCall::serve`], or `None` if the call is left to the routes.
 ///
 /// Without models, only the checks of health are served, because clients poll them during the first deployment.
-fn served_method<'a>(shared: &Shared, path: &'a str) -> Option<&'a str> {
+fn served_method<'a>(shared: &Shared, head: &Parts, path: &'a str) -> Option<&'a str> {
     let table = shared.router.routes.load();
-    let has_route = |path| table.find(path).is_some() || table.candidates(path).is_some();
+    let has_route = |path| table.for_path(RouteHost::of(head), path).has_route(path);
     if path == HEALTH_CHECK {
         return (!has_route(path)).then_some(HEALTH_CHECK);
     }
     let method = path.strip_prefix(SERVICE)?;
     let is_probe = method.ends_with("Ready") || method.ends_with("Live");
-    let has_models = !table.tensors.by_name.is_empty();
+    let has_models = !table.for_tensors(head).tensors.by_name.is_empty();
     (has_models || (is_probe && !has_route(path) && !has_route("/v2"))).then_some(method)
 }
 

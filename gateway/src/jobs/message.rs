@@ -1,8 +1,9 @@
 //! Converts the heads of requests and responses to their stored form, which later releases must still read. Pure.
 //!
-//! The first line of a request has the address of the peer and the target. That of a response has its exception, if any,
+//! The first line of a request has the address of the peer and the target, which is absolute if the route has a host. That of a response has its exception, if any,
 //! which no release sends to clients. Each further line is a header.
 
+use std::borrow::Cow;
 use std::net::IpAddr;
 
 use bytes::Bytes;
@@ -11,6 +12,15 @@ use hyper::{HeaderMap, StatusCode, Uri};
 use mosec_jobs::{JobResponse, Message};
 
 use crate::http::response::HttpResponse;
+
+/// Returns the stored target of a request. `host`: that of its route.
+pub(super) fn encode_target<'a>(host: Option<&str>, uri: &'a Uri) -> Cow<'a, str> {
+    let target = uri.path_and_query().map_or("/", |target| target.as_str());
+    match host {
+        Some(host) => format!("http://{host}{target}").into(),
+        None => target.into(),
+    }
+}
 
 pub(super) fn encode_request(peer: IpAddr, target: &str, headers: &HeaderMap) -> Bytes {
     encode(format!("{peer} {target}"), headers)

@@ -24,7 +24,6 @@ use std::sync::atomic::Ordering;
 
 use futures_util::future::BoxFuture;
 use hyper::Method;
-use hyper::http::request::Parts;
 use mosec_types::ErrorCode;
 
 pub(crate) use self::background::run;
@@ -33,27 +32,31 @@ use crate::http::compression::ContentCoding;
 use crate::http::errors::{self, ErrorFormat};
 use crate::http::response::{self, HttpResponse};
 use crate::job_store::JobStore;
+use crate::request::host;
 use crate::request::inbound::Inbound;
 use crate::shared::Shared;
 
 /// Returns whether a request is for [`handle`]. Each request passes this check.
 #[inline]
-pub(crate) fn is_for_jobs(shared: &Shared, head: &Parts) -> bool {
-    owns_path(shared, head.uri.path())
+pub(crate) fn is_for_jobs(shared: &Shared, request: &Inbound) -> bool {
+    let head = &request.head;
+    owns_path(shared, request)
         || (shared.router.has_jobs.load(Ordering::Relaxed)
             && head.method == Method::POST
             && (prefer::is_async(&head.headers) || webhooks::named_in(&head.headers).is_some()))
 }
 
 #[inline]
-fn owns_path(shared: &Shared, path: &str) -> bool {
-    (path.starts_with(api::PREFIX) || path == api::LIST || bulk::owns(path)) && is_unclaimed(shared, path)
+fn owns_path(shared: &Shared, request: &Inbound) -> bool {
+    let path = request.head.uri.path();
+    (path.starts_with(api::PREFIX) || path == api::LIST || bulk::owns(path)) && is_unclaimed(shared, request)
 }
 
 /// Returns whether jobs may use one of their paths, because no route keeps it.
 #[cold]
-fn is_unclaimed(shared: &Shared, path: &str) -> bool {
+fn is_unclaimed(shared: &Shared, request: &Inbound) -> bool {
     let table = shared.router.routes.load();
+    let (table, path) = (host::table_of(shared, &table, request), request.head.uri.path());
     let route = table.find(path).and_then(|routes| routes.main_route());
     if shared.router.has_jobs.load(Ordering::Relaxed) {
         // An engine without jobs may have files and batches of its own.
@@ -69,7 +72,7 @@ fn is_unclaimed(shared: &Shared, path: &str) -> bool {
 
 /// Handles a submission, or a request for a path of jobs. The box keeps its state out of the futures of other requests.
 pub(crate) fn handle<'a>(shared: &'a Arc<Shared>, request: &'a mut Inbound) -> BoxFuture<'a, HttpResponse> {
-    if !owns_path(shared, request.head.uri.path()) {
+    if !owns_path(shared, request) {
         return Box::pin(submit::handle(shared, request));
     }
     Box::pin(async move {

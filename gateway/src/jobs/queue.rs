@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mosec_types::spec::split_address;
 use mosec_types::{PipelineName, PipelineSpec, RouteSpec, Topology};
 
 use crate::routing::route::Route;
@@ -10,7 +11,8 @@ use crate::routing::table::RouteTable;
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct JobQueue {
     pub(super) pipeline: PipelineName,
-    pub(super) path: String,
+    /// The result of [`RouteSpec::address`].
+    pub(super) address: String,
     /// The first of the route's `models`. Empty if it has none.
     pub(super) model: String,
 }
@@ -20,7 +22,7 @@ impl JobQueue {
         let spec = route.pipeline.route(route.index);
         Self {
             pipeline: route.pipeline.name.clone(),
-            path: route.path.clone(),
+            address: route.address().into(),
             model: spec
                 .and_then(|spec| spec.models.first())
                 .cloned()
@@ -30,22 +32,27 @@ impl JobQueue {
 
     /// Returns the stored name, which later releases must still read.
     pub(super) fn name(&self) -> String {
-        serde_json::json!([self.pipeline, self.path, self.model]).to_string()
+        serde_json::json!([self.pipeline, self.address, self.model]).to_string()
     }
 
     pub(super) fn parse(name: &str) -> Option<Self> {
-        let (pipeline, path, model) = serde_json::from_str(name).ok()?;
+        let (pipeline, address, model) = serde_json::from_str(name).ok()?;
         Some(Self {
             pipeline,
-            path,
+            address,
             model,
         })
     }
 
     /// Returns the route that gets most requests. Accepted jobs also run if it no longer has `jobs`.
     pub(super) fn route(&self, table: &RouteTable) -> Option<Arc<Route>> {
+        let (host, path) = split_address(&self.address);
         let find = |model: &str| {
-            let route = table.find_model(&self.path, Some(model))?.main_route()?.clone();
+            let route = table
+                .of_host(host)?
+                .find_model(path, Some(model))?
+                .main_route()?
+                .clone();
             (route.pipeline.name == self.pipeline).then_some(route)
         };
         find(&self.model).or_else(|| {
@@ -70,6 +77,6 @@ impl JobQueue {
         pipeline
             .routes
             .iter()
-            .find(|route| pipeline.name == self.pipeline && route.path == self.path)
+            .find(|route| pipeline.name == self.pipeline && route.address() == self.address)
     }
 }

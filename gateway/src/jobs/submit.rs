@@ -96,12 +96,13 @@ async fn store(
         Ok(url) => url,
         Err(error) => return error.to_response(format),
     };
-    let idempotency = match idempotency(head, body).await {
+    let target = message::encode_target(route.host(), &head.uri);
+    let idempotency = match idempotency(&target, head, body).await {
         Ok(idempotency) => idempotency,
         Err(code) => return failure::of_code(code, format),
     };
     let request = Message {
-        head: message::encode_request(sender.peer, target(head), &stored_headers(shared, route, head)),
+        head: message::encode_request(sender.peer, &target, &stored_headers(shared, route, head)),
         body: body.in_memory().unwrap_or_default(),
     };
     let mut job = NewJob {
@@ -122,7 +123,8 @@ async fn store(
     };
     match submit.await {
         Ok(submitted) => {
-            let labels = [route.pipeline.name.as_str(), &route.path];
+            let address = route.address();
+            let labels = [route.pipeline.name.as_str(), &address];
             let counter = shared
                 .metrics
                 .jobs
@@ -152,10 +154,6 @@ fn accepted(job: &Job) -> HttpResponse {
     response
 }
 
-fn target(head: &Parts) -> &str {
-    head.uri.path_and_query().map_or("/", |target| target.as_str())
-}
-
 /// Returns the headers for the attempts. They never have a key of the gateway, and other credentials only if needed.
 fn stored_headers(shared: &Shared, route: &Route, head: &Parts) -> HeaderMap {
     let mut headers = head.headers.clone();
@@ -182,7 +180,7 @@ fn stored_headers(shared: &Shared, route: &Route, head: &Parts) -> HeaderMap {
 }
 
 /// Hashes the target and the body. Leaves out the boundary of a form, because clients choose a new one for each try.
-async fn idempotency(head: &Parts, body: &Payload) -> Result<Option<Idempotency>, ErrorCode> {
+async fn idempotency(target: &str, head: &Parts, body: &Payload) -> Result<Option<Idempotency>, ErrorCode> {
     let Some(key) = head
         .headers
         .get(IDEMPOTENCY_KEY)
@@ -195,7 +193,7 @@ async fn idempotency(head: &Parts, body: &Payload) -> Result<Option<Idempotency>
     let delimiter = mime
         .and_then(form_boundary)
         .map(|boundary| format!("--{boundary}"));
-    let target = target(head).to_owned();
+    let target = target.to_owned();
     if matches!(body, Payload::File(_)) {
         let digest = Box::pin(large::hash(body.clone(), delimiter.as_deref())).await;
         let digest = digest.map_err(|_| ErrorCode::Internal)?;

@@ -3,6 +3,7 @@
 use std::net::Ipv4Addr;
 
 use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::http::request::Parts;
 use hyper::{HeaderMap, Uri};
 use mosec_jobs::bulk::{BulkTarget, Routes};
 use mosec_jobs::{EXPIRY, NewJob};
@@ -14,6 +15,8 @@ use super::queue::JobQueue;
 use crate::keys::KEY_HEADERS;
 use crate::request::model_in_query;
 use crate::routing::route::Route;
+use crate::routing::table::RouteTable;
+use crate::routing::table::hosts::RouteHost;
 use crate::routing::weighted::PathRoutes;
 use crate::shared::Shared;
 
@@ -49,31 +52,34 @@ pub(super) fn slots(route: &Route) -> Option<usize> {
     slots.max()
 }
 
-/// Returns the slots of the widest route at the endpoint of a batch.
+/// Returns the slots of the widest route at the endpoint of a batch, for any host.
 pub(super) fn slots_at(shared: &Shared, endpoint: &str) -> Option<usize> {
     let uri = parse_target(endpoint)?;
     let table = shared.router.routes.load();
-    if let Some(with_models) = table.candidates(uri.path()) {
-        return with_models.routes().iter().filter_map(|route| slots(route)).max();
-    }
-    slots(table.find_model(uri.path(), None)?.main_route()?)
+    let slots_in = |table: &RouteTable| match table.candidates(uri.path()) {
+        Some(with_models) => with_models.routes().iter().filter_map(|route| slots(route)).max(),
+        None => slots(table.find(uri.path())?.main_route()?),
+    };
+    table.tables().filter_map(slots_in).max()
 }
 
 /// Returns the routes for the lines of a batch, or `None` if `caller` cannot submit jobs to this endpoint.
-/// `headers`: those of the request that creates the batch.
+/// `of_batch`: the request that creates the batch.
 pub(super) fn for_batch(
     shared: &Shared,
     caller: &JobClient,
     endpoint: &str,
-    headers: &HeaderMap,
+    of_batch: &Parts,
 ) -> Option<Routes> {
     let uri = parse_target(endpoint)?;
     let table = shared.router.routes.load();
+    let table = table.for_path(RouteHost::of(of_batch), uri.path());
     let target = |model: Option<&str>| {
         let routes = table.find_model(uri.path(), model)?;
         let route = routes.main_route().filter(|route| caller.may_submit(route))?;
-        let headers = line_headers(shared, &routes, headers);
-        let head = message::encode_request(Ipv4Addr::UNSPECIFIED.into(), &uri.to_string(), &headers);
+        let headers = line_headers(shared, &routes, &of_batch.headers);
+        let target = message::encode_target(route.host(), &uri);
+        let head = message::encode_request(Ipv4Addr::UNSPECIFIED.into(), &target, &headers);
         let job = for_route(route, String::new());
         Some(BulkTarget {
             route: job.route,

@@ -143,6 +143,10 @@ impl Clients {
         })
     }
 
+    pub(crate) fn is_proxy(&self, peer: IpAddr) -> bool {
+        is_trusted(&self.trusted_proxies, peer)
+    }
+
     /// If the peer is a trusted proxy, returns the client and the other proxies that it names, in the order of the request.
     pub(crate) fn behind_proxy(&self, peer: IpAddr, headers: &HeaderMap) -> Option<Vec<IpAddr>> {
         is_trusted(&self.trusted_proxies, peer).then(|| {

@@ -65,7 +65,7 @@ pub(super) async fn serve_connection(
         respond(shared.clone(), ActiveRequest::new(&idle), request)
     });
     let mut builder = http_builder(&shared.config);
-    if !shared.router.routes.load().tensors.by_name.is_empty() {
+    if shared.router.routes.load().tensors.max_request_bytes > 0 {
         builder
             .http2()
             .max_frame_size(TENSOR_FRAME_BYTES)
@@ -125,7 +125,7 @@ fn respond(
             Some(response) => (response, None),
             None if head_bytes(head) > MAX_HEAD_BYTES as usize => (reject_head(), None),
             None => match shared.clients.admit_request(request.sender.peer, &head.headers) {
-                Ok(permit) if jobs::is_for_jobs(&shared, head) && !grpc::is_inference(head) => {
+                Ok(permit) if jobs::is_for_jobs(&shared, &request) && !grpc::is_inference(head) => {
                     (jobs::handle(&shared, &mut request).await, permit)
                 }
                 Ok(permit) if grpc::is_call(head) => (grpc::handle(&shared, &mut request).await, permit),
@@ -187,9 +187,13 @@ fn reject_head() -> HttpResponse {
 
 /// Rejects a request through a proxy, because its client has too many.
 async fn reject_request(shared: &Shared, request: &mut Inbound) -> HttpResponse {
-    let format = match shared.router.routes.load().tensors.owned(request.head.uri.path()) {
-        Some(_) => ErrorFormat::Tensors,
-        None => ErrorFormat::of_client(&request.head.headers),
+    let format = {
+        let table = shared.router.routes.load();
+        let tensors = &request::host::table_of(shared, &table, request).tensors;
+        match tensors.owned(request.head.uri.path()) {
+            Some(_) => ErrorFormat::Tensors,
+            None => ErrorFormat::of_client(&request.head.headers),
+        }
     };
     request.discard_body().await;
     let text = with_client_limit(TOO_MANY_OF_CLIENT, shared.config.http.max_client_connections);

@@ -3,6 +3,7 @@
 //! They exist as long as the revision is in the topology. Metrics that several revisions of a pipeline share
 //! exist as long as the last of these revisions.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
@@ -13,7 +14,7 @@ use mosec_telemetry::{Counters, Histograms, MetricsRegistry, narrow_buckets, wid
 use mosec_types::recent::RevisionRates;
 use mosec_types::topology::Deployment;
 use mosec_types::traffic::Counts;
-use mosec_types::{ErrorCode, PipelineSpec, Revision, RouteIndex, Span, SpanKind, Topology};
+use mosec_types::{ErrorCode, PipelineSpec, Revision, RouteIndex, RouteSpec, Span, SpanKind, Topology};
 use prometheus::{Histogram, HistogramOpts, IntCounter};
 
 use super::recent::RevisionMeter;
@@ -169,7 +170,7 @@ impl OwnedMetrics {
         };
         for route in &pipeline.routes {
             for status in INITIAL_STATUSES {
-                requests(&route.path, status);
+                requests(&route.address(), status);
             }
         }
         for reason in INITIAL_REASONS {
@@ -185,7 +186,7 @@ impl OwnedMetrics {
             successful: pipeline
                 .routes
                 .iter()
-                .map(|route| requests(&route.path, "200"))
+                .map(|route| requests(&route.address(), "200"))
                 .collect(),
             throughput: pipeline.routes.iter().map(|_| OnceLock::new()).collect(),
             latency: families.latency.owned_by(&owner, &[name, &revision_label]),
@@ -237,7 +238,8 @@ impl RevisionMetrics {
         self.recent.count_status(status);
         let revision = self.revision.to_string();
         let status = status.to_string();
-        let labels = [self.pipeline.name.as_str(), &revision, self.path(route), &status];
+        let address = self.address(route);
+        let labels = [self.pipeline.name.as_str(), &revision, &address, &status];
         self.families.requests.owned_by(&self.owner, &labels).inc();
     }
 
@@ -245,7 +247,8 @@ impl RevisionMetrics {
     pub(crate) fn count_response(&self, route: RouteIndex, status: u16) {
         let counter = || {
             let status = status.to_string();
-            let labels = [status.as_str(), self.path(route)];
+            let address = self.address(route);
+            let labels = [status.as_str(), &address];
             self.families.throughput.owned_by(&self.pipeline_owner, &labels)
         };
         match self.throughput.get(usize::from(route.0)) {
@@ -254,9 +257,12 @@ impl RevisionMetrics {
         }
     }
 
-    /// Returns the path of a route. The number of such paths is limited, but clients may request any path.
-    fn path(&self, route: RouteIndex) -> &str {
-        self.pipeline.route(route).map_or("", |route| &route.path)
+    /// Returns the host and the path of a route. The number of such paths is limited, but clients may request any path.
+    fn address(&self, route: RouteIndex) -> Cow<'_, str> {
+        self.pipeline
+            .route(route)
+            .map(RouteSpec::address)
+            .unwrap_or_default()
     }
 
     /// Returns the metrics of the streams of a route, and creates them if necessary.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use hyper::StatusCode;
+use mosec_types::spec::{normalize_host, split_address};
 use mosec_types::topology::Activity;
 use percent_encoding::percent_decode_str;
 
@@ -80,8 +81,11 @@ fn route_parameter(query: Option<&str>) -> Option<String> {
     Some(percent_decode_str(path).decode_utf8_lossy().into_owned())
 }
 
-fn route_health(shared: &Shared, path: &str) -> (StatusCode, String) {
-    let routes = shared.router.routes.load();
+/// `address`: a path, which may follow a host.
+fn route_health(shared: &Shared, address: &str) -> (StatusCode, String) {
+    let (host, path) = split_address(address);
+    let table = shared.router.routes.load();
+    let routes = table.for_path(host.map(normalize_host).as_deref(), path);
     let route = routes
         .find(path)
         .and_then(PathRoutes::main_route)
@@ -96,7 +100,7 @@ fn route_health(shared: &Shared, path: &str) -> (StatusCode, String) {
                 .cloned()
         });
     let Some(route) = &route else {
-        let text = format!("no pipeline has the route {path:?}: `mosectl status` lists the routes\n");
+        let text = format!("no pipeline has the route {address:?}: `mosectl status` lists the routes\n");
         return (StatusCode::NOT_FOUND, text);
     };
     match describe_problem(shared, route) {
@@ -127,7 +131,7 @@ fn list_broken_routes(shared: &Shared) -> String {
 }
 
 fn describe_problem(shared: &Shared, route: &Route) -> Option<String> {
-    let path = &route.path;
+    let path = route.address();
     let pipeline = &route.pipeline.name;
     if let Some(feature) = &route.unmet_feature {
         return Some(format!("{path}: {feature}\n"));

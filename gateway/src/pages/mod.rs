@@ -5,6 +5,7 @@ mod etag;
 pub(crate) mod health;
 mod not_found;
 mod openapi;
+mod openapi_hosts;
 mod openapi_jobs;
 mod openapi_keys;
 mod openapi_order;
@@ -25,6 +26,7 @@ use self::openapi_keys::describe_keys;
 use crate::access_log;
 use crate::http::errors::{self, ErrorFormat};
 use crate::http::response::{self, HttpResponse};
+use crate::routing::table::hosts::RouteHost;
 use crate::shared::Shared;
 
 /// A page with Swagger UI. Created by `assets/make_swagger_page.py`.
@@ -101,8 +103,10 @@ async fn create_page(shared: &Shared, head: &Parts) -> HttpResponse {
         "/metrics" => metrics_page(shared),
         "/openapi/metadata.json" => {
             let routes = shared.router.routes.load();
-            let document = describe_keys(openapi::create_document(routes.pipelines()), routes.pipelines());
-            let document = openapi_jobs::describe_jobs(document, routes.pipelines());
+            let visible = openapi_hosts::visible_pipelines(&routes, RouteHost::of(head));
+            let pipelines = || visible.iter().map(|pipeline| &**pipeline);
+            let document = describe_keys(openapi::create_document(pipelines()), pipelines());
+            let document = openapi_jobs::describe_jobs(document, pipelines());
             with_etag(&head.headers, response::document(document, "application/json"))
         }
         "/openapi/swagger" => redirect("/openapi/swagger/"),

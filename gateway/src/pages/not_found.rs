@@ -8,9 +8,11 @@ use mosec_types::spec::{MODELS_PATH, PLAYGROUND_PATH};
 use crate::http::response::{self, HttpResponse};
 use crate::http::{errors, hint};
 use crate::metrics::UNKNOWN_PATH;
+use crate::routing::table::hosts::RouteHost;
 use crate::shared::Shared;
 
 const LIST_OF_ROUTES: &str = "/openapi/swagger/ and `mosectl status` list the routes";
+const OTHER_HOST: &str = "only a route with another `host` has this path: send its name in the URL or in the header Host; `mosectl status` lists the routes";
 /// Longer paths get no proposal, because it would repeat them.
 const MAX_PATH_BYTES: usize = 256;
 
@@ -18,10 +20,11 @@ pub(super) fn respond(shared: &Shared, head: &Parts) -> HttpResponse {
     shared.metrics.count_unrouted(UNKNOWN_PATH);
     let path = head.uri.path();
     let is_short = path.len() <= MAX_PATH_BYTES;
-    let other_api = hint::of_other_chat_api(path).filter(|(chat, _)| is_short && has_route(shared, chat));
+    let other_api =
+        hint::of_other_chat_api(path).filter(|(chat, _)| is_short && has_route(shared, head, chat));
     let proposal = match &other_api {
         Some((_, remedy)) => Some((*remedy).into()),
-        None => is_short.then(|| propose(shared, path)).flatten(),
+        None => is_short.then(|| propose(shared, head)).flatten(),
     };
     // Other paths are not logged, because scanners and browsers request many.
     if let Some(proposal) = &proposal {
@@ -34,7 +37,18 @@ pub(super) fn respond(shared: &Shared, head: &Parts) -> HttpResponse {
         None => format!("check the base URL; {proposal}"),
     });
     let mut response = errors::unknown_route(head, advice.as_deref());
-    let remedy = proposal.as_deref().unwrap_or(LIST_OF_ROUTES);
+    let is_of_other_host = shared
+        .router
+        .routes
+        .load()
+        .tables()
+        .any(|table| table.has_route(path));
+    let general = if is_of_other_host {
+        OTHER_HOST
+    } else {
+        LIST_OF_ROUTES
+    };
+    let remedy = proposal.as_deref().unwrap_or(general);
     hint::add(&mut response, remedy);
     // A browser shows no headers.
     let is_browser = head
@@ -48,17 +62,18 @@ pub(super) fn respond(shared: &Shared, head: &Parts) -> HttpResponse {
     response
 }
 
-fn has_route(shared: &Shared, path: &str) -> bool {
+fn has_route(shared: &Shared, head: &Parts, path: &str) -> bool {
     let table = shared.router.routes.load();
-    table.find(path).is_some() || table.candidates(path).is_some()
+    table.for_path(RouteHost::of(head), path).has_route(path)
 }
 
-fn propose(shared: &Shared, path: &str) -> Option<String> {
+fn propose(shared: &Shared, head: &Parts) -> Option<String> {
+    let path = head.uri.path();
     let table = shared.router.routes.load();
     let segments = path.split('/').filter(|segment| !segment.is_empty());
     let clean: String = segments.flat_map(|segment| ["/", segment]).collect();
     let lower = clean.to_ascii_lowercase();
-    let exists = |path: &String| has_route(shared, path);
+    let exists = |path: &String| has_route(shared, head, path);
     if let Some(similar) = [clean.clone(), format!("{clean}/"), lower.clone()]
         .into_iter()
         .find(exists)
@@ -83,7 +98,7 @@ fn propose(shared: &Shared, path: &str) -> Option<String> {
             format!("the health check is at /healthz{port}")
         }
         "/metrics" => format!("the metrics are at /metrics{port}"),
-        MODELS_PATH if table.models.by_name.is_empty() => {
+        MODELS_PATH if table.tables().all(|it| it.models.by_name.is_empty()) => {
             "no route has `models`: set them to get a list of models".into()
         }
         "/mosec/jobs" | "/jobs" if table.routes().any(|route| route.jobs.is_some()) => {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use hyper::HeaderMap;
 use hyper::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderValue};
@@ -13,6 +14,7 @@ use serde_json::{Value, json};
 use super::embedded::EmbeddedPage;
 use crate::http::response::{self, HttpResponse};
 use crate::routing::route::Route;
+use crate::routing::table::hosts::RouteHost;
 use crate::shared::Shared;
 
 /// Only for the page and `mosectl batch`, so its format may change.
@@ -40,8 +42,12 @@ pub(super) fn models(shared: &Shared, head: &Parts) -> HttpResponse {
     let wanted = wanted.map(|name| percent_decode_str(name).decode_utf8_lossy());
     let mut documents = json!({});
     let mut by_path = BTreeMap::<&str, Vec<&str>>::new();
-    for (name, routes) in &table.models.by_name {
-        for route in routes {
+    let is_visible = |route: &&Arc<Route>| {
+        let spec = route.pipeline.route(route.index);
+        spec.is_some_and(|spec| table.is_visible(RouteHost::of(head), spec))
+    };
+    for (name, routes) in table.tables().flat_map(|table| &table.models.by_name) {
+        for route in routes.iter().filter(is_visible) {
             let names = by_path.entry(&route.path).or_default();
             if route.is_open_to(key.as_deref().ok()) {
                 names.push(name);

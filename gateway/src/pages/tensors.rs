@@ -22,7 +22,7 @@ const PATHS: &str = "the path is not supported: use /v2, /v2/health/live, /v2/he
 /// Responds to a request without a route. Returns `None` unless it is for `/v2`, and some route has the protocol.
 pub(crate) fn respond(shared: &Shared, head: &Parts) -> Option<HttpResponse> {
     let table = shared.router.routes.load();
-    let path = head.uri.path();
+    let (table, path) = (table.for_request(head), head.uri.path());
     if table.tensors.by_name.is_empty() || !contains_path("/v2", path) {
         return None;
     }

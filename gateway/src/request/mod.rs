@@ -12,6 +12,7 @@ mod enqueue;
 mod expiry;
 mod headers;
 mod hold;
+pub(crate) mod host;
 pub(crate) mod inbound;
 mod infer;
 pub(crate) mod job;

@@ -15,6 +15,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method};
 use mosec_dispatch::Registry;
 use mosec_types::{ErrorCode, Revision, StageIndex, StageKey};
@@ -31,6 +32,9 @@ use crate::on_demand::Gates;
 /// The current routes and their dispatchers. [`topology`] updates them.
 pub(crate) struct Router {
     pub(crate) routes: ArcSwap<RouteTable>,
+    /// The same table, or an empty one if a route has a host. Only requests that find no route here look at their host,
+    /// so clusters without hosts do not pay for them.
+    by_path_alone: ArcSwap<RouteTable>,
     /// Whether the gateway has a topology, from the control plane or from an earlier run. The topology may
     /// have no pipelines.
     pub(crate) has_topology: AtomicBool,
@@ -55,6 +59,7 @@ impl Router {
     ) -> Self {
         Self {
             routes: ArcSwap::default(),
+            by_path_alone: ArcSwap::default(),
             has_topology: AtomicBool::new(false),
             has_jobs: AtomicBool::new(false),
             dispatchers,
@@ -67,20 +72,36 @@ impl Router {
         }
     }
 
-    /// Selects the route of a request. If several revisions serve the path, each call counts as one request when
-    /// their shares are calculated.
-    pub(crate) fn select_route(&self, path: &str, headers: &HeaderMap) -> Option<Arc<Route>> {
-        self.select_among(self.routes.load().find(path)?, headers)
+    fn set_routes(&self, routes: &Arc<RouteTable>) {
+        // In this order, a request that misses the first table finds the second one complete.
+        if routes.has_hosts() {
+            self.routes.store(routes.clone());
+            self.by_path_alone.store(Arc::default());
+        } else {
+            self.by_path_alone.store(routes.clone());
+            self.routes.store(routes.clone());
+        }
     }
 
-    /// Same as [`Self::select_route`], but includes the routes of a model.
-    pub(crate) fn select_model(
-        &self,
-        path: &str,
-        model: Option<&str>,
-        headers: &HeaderMap,
-    ) -> Option<Arc<Route>> {
-        self.select_among(&self.routes.load().find_model(path, model)?, headers)
+    /// Selects the route of a request, unless this depends on its host or its model. If several revisions serve the path, each call counts as one request when
+    /// their shares are calculated.
+    pub(crate) fn select_route(&self, path: &str, headers: &HeaderMap) -> Option<Arc<Route>> {
+        self.select_among(self.by_path_alone.load().find(path)?, headers)
+    }
+
+    /// Same as [`Self::select_route`], for a request whose host is known.
+    pub(crate) fn select_with_host(&self, table: &RouteTable, head: &Parts) -> Option<Arc<Route>> {
+        self.select_among(table.for_request(head).find(head.uri.path())?, &head.headers)
+    }
+
+    /// Same as [`Self::select_with_host`], but includes the routes of a model.
+    pub(crate) fn select_model(&self, head: &Parts, model: Option<&str>) -> Option<Arc<Route>> {
+        let routes = self
+            .routes
+            .load()
+            .for_request(head)
+            .find_model(head.uri.path(), model)?;
+        self.select_among(&routes, &head.headers)
     }
 
     fn select_among(&self, routes: &PathRoutes, headers: &HeaderMap) -> Option<Arc<Route>> {
@@ -106,7 +127,8 @@ impl Router {
         let successor = routes
             .successors(replaced)
             .and_then(|found| self.select_among(&found, headers));
-        let successor = successor.ok_or_else(|| match routes.candidates(&replaced.path) {
+        let candidates = || routes.of_host(replaced.host())?.candidates(&replaced.path);
+        let successor = successor.ok_or_else(|| match candidates() {
             // The next attempt of the client finds its model, or gets the error for an unknown one.
             Some(_) => ErrorCode::Draining,
             None => ErrorCode::UnknownRoute,

@@ -1,5 +1,6 @@
 //! The route of one revision: everything that its requests need to know about their pipeline.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -110,6 +111,18 @@ impl RouteKind {
 }
 
 impl Route {
+    pub(crate) fn host(&self) -> Option<&str> {
+        self.pipeline.route(self.index)?.host.as_deref()
+    }
+
+    /// See [`RouteSpec::address`].
+    pub(crate) fn address(&self) -> Cow<'_, str> {
+        self.pipeline
+            .route(self.index)
+            .map(RouteSpec::address)
+            .unwrap_or_default()
+    }
+
     pub(crate) fn is_engine(&self) -> bool {
         self.kind == RouteKind::Engine
     }
@@ -163,6 +176,7 @@ impl Route {
     pub(crate) fn names(&self) -> RouteNames {
         RouteNames {
             path: self.path.clone(),
+            host: self.host().map(str::to_owned),
             model: self.model.as_deref().map(str::to_owned),
             pipeline: self.pipeline.name.to_string(),
             revision: self.first_stage.revision,
@@ -304,7 +318,7 @@ pub(super) fn routes_of<'a>(
                 is_rolling: deployment.phase == Phase::Rolling,
                 is_for_other_revision: false,
                 metrics: metrics.clone(),
-                stream_metrics: (kind != RouteKind::Batches).then(|| metrics.streams(&route.path)),
+                stream_metrics: (kind != RouteKind::Batches).then(|| metrics.streams(&route.address())),
             })
         })
 }
@@ -332,7 +346,8 @@ fn engine_nodes(deployment: &Deployment, route: &RouteSpec) -> Arc<[(ReplicaId, 
 /// The strictest revision decides, because clients could otherwise retry until they get another one.
 fn requires_key(route: &RouteSpec, model: Option<&String>, protected: &[&PipelineSpec]) -> bool {
     let gets_same_requests = |other: &RouteSpec| {
-        other.path == route.path
+        other.host == route.host
+            && other.path == route.path
             && model.is_none_or(|name| other.models.is_empty() || other.models.contains(name))
     };
     protected.iter().any(|spec| {

@@ -34,6 +34,12 @@ impl TensorRoutes {
         }
     }
 
+    /// Raises the limits to those of another host, so that one table has the highest of all.
+    pub(super) fn include_limits_of(&mut self, other: &Self) {
+        self.max_request_bytes = self.max_request_bytes.max(other.max_request_bytes);
+        self.max_open_bytes = self.max_open_bytes.max(other.max_open_bytes);
+    }
+
     /// Returns the parts of a path that belongs to one of the routes.
     pub(crate) fn owned<'a>(&self, path: &'a str) -> Option<InferencePath<'a>> {
         InferencePath::parse(path).filter(|target| self.by_name.contains_key(target.name))

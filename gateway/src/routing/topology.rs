@@ -79,7 +79,7 @@ pub(crate) fn apply(router: &Router, keys: &Keys, topology: &Topology, links: Op
         .iter()
         .any(|it| it.spec.has_jobs() && !it.is_finished());
     router.has_jobs.store(has_jobs, Ordering::Relaxed);
-    router.routes.store(routes.clone());
+    router.set_routes(&routes);
     router.gates.apply(topology);
     if topology.version > 0 {
         router.has_topology.store(true, Ordering::Relaxed);

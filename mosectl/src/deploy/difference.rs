@@ -74,6 +74,8 @@ fn to_manifest_keys(spec: &PipelineSpec) -> serde_json::Result<Value> {
         }
     }
     for (fields, route) in objects_in(&mut value, "routes").zip(&spec.routes) {
+        fields.remove("host");
+        fields.insert("path".into(), route.address().into());
         fields.insert("stages".into(), names(&route.stages));
         if let Some(timeout) = route.timeout {
             fields.insert("timeout".into(), format_duration(timeout));

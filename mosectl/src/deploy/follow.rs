@@ -494,8 +494,8 @@ pub(crate) async fn wait_until_scaled(
 
 fn serving_message(pipeline: &PipelineName, revision: &RevisionReport, gateway: Option<&str>) -> String {
     let mut text = format!("{pipeline} revision {} is serving\n", revision.revision);
-    for path in &revision.routes {
-        text.push_str(&format!("  {}{path}\n", gateway.unwrap_or_default()));
+    for address in &revision.routes {
+        text.push_str(&format!("  {}\n", super::routes::url(gateway, address)));
     }
     if !revision.models.is_empty() {
         text.push_str(&format!("  models: {}\n", revision.models.join(", ")));

@@ -26,6 +26,9 @@ pub(crate) struct SpecOptions {
     /// Serve the only route, or /inference, at this path. Use OLD=NEW for other routes. Can be repeated.
     #[arg(long = "route", value_name = "[OLD=]PATH")]
     pub(super) routes: Vec<RouteChange>,
+    /// Serve all routes only for this host name, such as app.example.com [default: `host` of each route].
+    #[arg(long, value_name = "NAME")]
+    route_host: Option<String>,
     /// Import all packages of the code on this host, and fail if one is missing [default: missing packages become
     /// placeholders, and the nodes check the real classes].
     #[arg(long)]
@@ -230,6 +233,11 @@ fn apply_flags(spec: &mut PipelineSpec, args: &SpecOptions) -> Result {
     spec.rollout.in_place |= args.in_place;
     if let Some(python) = &args.python {
         spec.source.python = Some(script::absolute_interpreter(python)?);
+    }
+    if let Some(name) = &args.route_host {
+        for route in &mut spec.routes {
+            route.host = Some(mosec_types::spec::normalize_host(name).into());
+        }
     }
     for change in &args.routes {
         change.apply(spec)?;

@@ -61,9 +61,9 @@ fn risk(
     let Some(next) = next else {
         return Some("will fail, because the pipeline is deleted".into());
     };
-    let mut routes = current.routes.iter().filter(|it| it.path == backlog.path);
+    let mut routes = current.routes.iter().filter(|it| it.address() == backlog.path);
     let old = routes.find(|it| it.models.first().map_or("", String::as_str) == backlog.model)?;
-    let routes = Vec::from_iter(next.routes.iter().filter(|it| it.path == old.path));
+    let routes = Vec::from_iter(next.routes.iter().filter(|it| it.address() == old.address()));
     if routes.is_empty() {
         return Some(format!(
             "will fail, because the {which} revision does not have this path"

@@ -24,9 +24,9 @@ fn find(inner: &PipelineSpec, outer: &PipelineSpec) -> Option<String> {
     // An app at the root is meant to get only the paths that no other route has.
     outer.routes.iter().filter(is_engine).filter(|route| route.path != "/").find_map(|engine| {
         let is_nested = |route: &&RouteSpec| {
-            route.models.is_empty() != engine.models.is_empty() && route.path != engine.path && contains_path(&engine.path, &route.path)
+            route.host == engine.host && route.models.is_empty() != engine.models.is_empty() && route.path != engine.path && contains_path(&engine.path, &route.path)
         };
-        let path = &inner.routes.iter().find(is_nested)?.path;
+        let path = inner.routes.iter().find(is_nested)?.address();
         Some(format!("no request for {path} reaches pipeline {}, because pipeline {} has this path: set `models` in both routes", outer.name, inner.name))
     })
 }

@@ -1,6 +1,7 @@
 //! `--route`: serves a route at another path than the code sets, and proposes a path if another pipeline uses it.
 //! Also finds the paths that an update removes.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
@@ -9,7 +10,7 @@ use mosec_api::ControlError;
 use mosec_cli::failure::{Failure, Result};
 use mosec_cli::terminal::sanitize;
 use mosec_types::PipelineSpec;
-use mosec_types::spec::{DEFAULT_ROUTE, RESERVED_PATHS, RouteSpec};
+use mosec_types::spec::{DEFAULT_ROUTE, RESERVED_PATHS, RouteSpec, split_address};
 use serde_json::value::{RawValue, to_raw_value};
 
 /// A value of `--route`.
@@ -84,6 +85,8 @@ pub(crate) struct PathChanges<'a> {
     added: Vec<&'a str>,
     has_one_route: bool,
     removed_models: Vec<&'a str>,
+    /// The addresses whose paths remain, but only for other hosts.
+    moved: BTreeSet<Cow<'a, str>>,
 }
 
 impl<'a> PathChanges<'a> {
@@ -91,12 +94,24 @@ impl<'a> PathChanges<'a> {
         let paths = |spec: &'a PipelineSpec| spec.routes.iter().map(|route| route.path.as_str());
         let serving: Vec<_> = serving.collect();
         let models: BTreeSet<_> = serving.iter().flat_map(|spec| spec.models()).collect();
+        let has_moved = |old: &&RouteSpec| {
+            let hosts = Vec::from_iter(
+                new.routes
+                    .iter()
+                    .filter(|it| it.path == old.path)
+                    .map(|it| &it.host),
+            );
+            !hosts.is_empty() && !hosts.contains(&&old.host)
+        };
+        let routes = serving.iter().flat_map(|&spec| &spec.routes);
+        let moved = routes.filter(has_moved).map(RouteSpec::address).collect();
         let before: BTreeSet<_> = serving.into_iter().flat_map(paths).collect();
         let after: BTreeSet<_> = paths(new).collect();
         Self {
             removed: before.difference(&after).copied().collect(),
             added: after.difference(&before).copied().collect(),
             has_one_route: after.len() == 1,
+            moved,
             removed_models: models.difference(&new.models()).copied().collect(),
         }
     }
@@ -134,7 +149,35 @@ impl<'a> PathChanges<'a> {
                 "warning: the new revision does not list the model {name:?}: to keep it, add it to `models`\n"
             )
         });
-        self.removed.iter().map(warning).chain(models).collect()
+        let moved = self.moved.iter().map(|old| {
+            let fix = "to keep it, restore its `host` or `--route-host`";
+            sanitize(&format!(
+                "warning: the new revision changes the host of the route {old}: {fix}"
+            )) + "\n"
+        });
+        self.removed
+            .iter()
+            .map(warning)
+            .chain(moved)
+            .chain(models)
+            .collect()
+    }
+}
+
+/// Returns the URL of a route. Its host, if it has one, replaces that in the URL of the `gateway`.
+pub(super) fn url(gateway: Option<&str>, address: &str) -> String {
+    match (
+        gateway.and_then(|url| url.split_once("://")),
+        split_address(address),
+    ) {
+        (Some((scheme, authority)), (Some(host), path)) => {
+            let port = authority
+                .rsplit_once(':')
+                .and_then(|(_, port)| port.parse::<u16>().ok());
+            let port = port.map(|port| format!(":{port}")).unwrap_or_default();
+            format!("{scheme}://{host}{port}{path}")
+        }
+        _ => format!("{}{address}", gateway.unwrap_or_default()),
     }
 }
 
@@ -142,7 +185,8 @@ impl<'a> PathChanges<'a> {
 pub(crate) fn failure(error: ControlError, context: &'static str, spec: &PipelineSpec) -> Failure {
     // Other rejections have the same code, and only the text contains the path.
     let text = error.to_string();
-    let is_taken = |route: &&RouteSpec| text.starts_with(&format!("path {:?} is already used", route.path));
+    let is_taken =
+        |route: &&RouteSpec| text.starts_with(&format!("path {:?} is already used", route.address()));
     let failure = Failure::from(anyhow::Error::from(error).context(context));
     match spec.routes.iter().find(is_taken) {
         Some(route) => failure.hint(conflict_hint(spec, route)),
@@ -153,6 +197,9 @@ pub(crate) fn failure(error: ControlError, context: &'static str, spec: &Pipelin
 fn conflict_hint(spec: &PipelineSpec, route: &RouteSpec) -> String {
     if !route.models.is_empty() {
         return "to share the path, first deploy the other pipeline with `models` in its route".into();
+    }
+    if route.path == "/" {
+        return "give each app its own host name: set `host` in its route, or add `--route-host NAME`".into();
     }
     let value = propose(spec, route);
     let mut hint = format!("add `--route {value}` to serve this pipeline at another path");

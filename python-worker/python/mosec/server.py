@@ -213,6 +213,8 @@ class Server:
         include_usage: bool = False,
         sticky_responses: bool = False,
         sessions: str | None = None,
+        host: str | None = None,
+        host_header: str | None = None,
         replicas: int | None = None,
         max_replicas: int | None = None,
         target_load: str | None = None,
@@ -243,12 +245,14 @@ class Server:
         response. `sessions`: keeps each session on its server, by a "cookie" of the gateway, or by the server's ID in
         "header:NAME" or "field:NAME". `health_contains`: text that the response from `health` must have, or a list of
         alternatives. `busy_status`: status with which the server refuses a request before any work, so that it is sent
-        again. `append_worker` describes the rest.
+        again. `host`: on a cluster, the routes get only the requests for this host name.
+        `host_header`: name that the server gets as `Host`, such as "localhost".
+        `append_worker` describes the rest.
         """
         paths = to_paths(route, is_engine=True)
         engine = Engine(**select(Engine, locals()))
-        self._routes.append_engine(engine, paths, models, public)
-        self._routes.set_jobs(paths, models, jobs)
+        self._routes.append_engine(engine, paths, models, public, host)
+        self._routes.set_jobs(paths, models, jobs, host)
         return engine
 
     def append_route(
@@ -256,6 +260,7 @@ class Server:
         path: str,
         stages: Sequence[Runtime | Engine],
         *,
+        host: str | None = None,
         strip: str = "",
         methods: Sequence[str] | None = None,
         public: bool = False,
@@ -269,10 +274,11 @@ class Server:
         `stages`: `Runtime`s or results of `append_worker`, or one result of `append_engine`. These describe the rest.
         `timeout`: maximum wait in s for the response, and then for each part of a stream. It replaces `--timeout` for
         this route, and also limits callers and engines. Each stage keeps its own timeout, and jobs ignore it.
+        `host`: on a cluster, the route gets only the requests for this host name.
         """
-        self._routes.append_route(path, stages, strip, methods, public, models, timeout)
-        self._routes.set_jobs([path], models, jobs)
-        self._routes.set_protocol([path], protocol)
+        self._routes.append_route(path, stages, strip, methods, public, models, timeout, host)
+        self._routes.set_jobs([path], models, jobs, host)
+        self._routes.set_protocol([path], protocol, host)
 
     def register_runtime(
         self,

@@ -12,6 +12,7 @@ pub(super) fn remove(spec: &mut PipelineSpec) {
         ("max_start_wait", spec.max_start_wait.take().is_some()),
         ("priority", take(&mut spec.priority) != 0),
         ("rollout", take(&mut spec.rollout) != RolloutSpec::default()),
+        ("host", remove_hosts(spec)),
     ];
     for stage in &mut spec.stages {
         settings.extend([
@@ -31,4 +32,18 @@ pub(super) fn remove(spec: &mut PipelineSpec) {
         let names = Vec::from_iter(names).join(", ");
         tracing::info!(target: "mosec", "these settings apply only after `mosectl deploy`: {names}");
     }
+}
+
+/// Lets clients reach the routes at `localhost`, unless the hosts are needed to tell them apart. Returns whether any was removed.
+fn remove_hosts(spec: &mut PipelineSpec) -> bool {
+    let mut without_hosts = spec.clone();
+    for route in &mut without_hosts.routes {
+        route.host = None;
+    }
+    // A name that is not valid must remain for its error.
+    let may_remove = without_hosts != *spec && spec.validate().is_ok() && without_hosts.validate().is_ok();
+    if may_remove {
+        *spec = without_hosts;
+    }
+    may_remove
 }

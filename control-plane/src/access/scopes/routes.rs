@@ -2,15 +2,16 @@
 //!
 //! The state only rejects equal paths, and the calls of a protocol. Gateways also prefer a path to an engine above it, and
 //! an encoded path to its decoded form. Either would give the deployer the requests of others, with their API keys.
+//!
+//! A route with a host goes before all routes without one, including later ones. The control plane cannot know which name the
+//! clients of those use, so only a user without the limit can add such a route (ADR 106).
 
 use mosec_scheduler::state::Model;
+use mosec_types::spec::protocol::PROTOCOL_PAGES;
 use mosec_types::spec::{MODELS_PATH, RESERVED_PATHS, contains_path};
 use mosec_types::{PipelineSpec, RouteSpec, Scope};
 use percent_encoding::percent_decode_str;
 use tonic::Status;
-
-/// Pages that gateways have while some route has a protocol. Its clients send their keys there, too.
-const PROTOCOL_PAGES: [&str; 4] = ["/v2", "/v2/", "/v2/health/live", "/v2/health/ready"];
 
 /// The paths that a route gets.
 struct Paths {
@@ -60,17 +61,17 @@ impl Paths {
 /// The pipeline may keep its current routes, because a user without the limit may have chosen them.
 pub(crate) fn check(scope: &Scope, model: &Model, spec: &PipelineSpec) -> Result<(), Status> {
     let deployments = model.rollouts.values().map(|rollout| &rollout.deployment);
-    let models = spec.models();
     let (mut current, mut foreign) = (Vec::new(), Vec::new());
     for other in deployments.filter(|other| other.phase.needs_replicas()) {
         let routes = other.spec.routes.iter();
-        let routes = routes.map(|route| (&route.path, Paths::of(&other.spec, route)));
+        let routes = routes.map(|route| (route, Paths::of(&other.spec, route)));
         if other.spec.name == spec.name {
             current.extend(routes);
         } else if !scope.contains(&other.spec.name) {
-            foreign.extend(routes);
+            // A route without a host cannot take the requests of one that has a host.
+            foreign.extend(routes.filter(|(route, _)| route.host.is_none()));
             // The error of the state would name the other pipeline.
-            if let Some(name) = other.spec.models().intersection(&models).next() {
+            if let Some(name) = spec.shared_model(&other.spec) {
                 return Err(Status::permission_denied(format!(
                     "model {name:?} is already served outside your pipelines ({scope}): choose another name in `models`"
                 )));
@@ -79,16 +80,24 @@ pub(crate) fn check(scope: &Scope, model: &Model, spec: &PipelineSpec) -> Result
     }
     for route in &spec.routes {
         let (path, paths) = (&route.path, Paths::of(spec, route));
-        let is_kept = |(known, old): &(&String, Paths)| *known == path && !paths.exceed(old);
+        let is_kept = |(known, old): &(&RouteSpec, Paths)| {
+            known.host == route.host && known.path == *path && !paths.exceed(old)
+        };
         if current.iter().any(is_kept) {
             continue;
+        }
+        if let Some(host) = &route.host {
+            return Err(Status::permission_denied(format!(
+                "path {path:?} at host {host:?} could take the requests of others than your pipelines ({scope}): ask an \
+                 admin to deploy this route once, or remove `host`"
+            )));
         }
         let taken = foreign
             .iter()
             .find(|(_, other)| paths.overlap(other) || paths.hide_pages_of(other));
         let page = || RESERVED_PATHS.iter().copied().find(|page| paths.contain(page));
         let list = contains_path(MODELS_PATH, &paths.decoded).then_some(MODELS_PATH);
-        if let Some(other) = taken.map(|(other, _)| other.as_str()).or_else(page).or(list) {
+        if let Some(other) = taken.map(|(other, _)| other.path.as_str()).or_else(page).or(list) {
             // `mosectl` recognizes the start of this text, and proposes another path.
             return Err(Status::permission_denied(format!(
                 "path {path:?} is already used outside your pipelines ({scope}), by the route {other:?}: choose \
@@ -117,7 +126,9 @@ mod tests {
             false => stage("A", 1),
         };
         let mut spec = pipeline(name, vec![stage]);
-        spec.routes[0].path = route.trim_end_matches(['+', '*']).into();
+        let (host, path) = mosec_types::spec::split_address(route.trim_end_matches(['+', '*']));
+        spec.routes[0].host = host.map(Into::into);
+        spec.routes[0].path = path.into();
         spec.routes[0].protocol = route.ends_with('*').then_some(Protocol::OpenInference);
         spec.routes[0].models = words.map(Into::into).collect();
         spec
@@ -184,6 +195,30 @@ mod tests {
         let running = [("other", "/v2+"), ("own", "/v2/models/a")];
         assert!(is_allowed(&running, &Phase::Serving, "/v2/models/a"));
         assert!(!is_allowed(&running, &Phase::Serving, "/v2/models/a*"));
+    }
+
+    #[test]
+    fn a_route_with_a_host_can_be_kept_but_not_added_or_widened() {
+        for (running, own, expected) in [
+            (&[][..], "api/+", false),
+            (&[], "api/later", false),
+            (&[("other", "/v1+")], "api/v1+", false),
+            (&[("own", "/v1+")], "api/v1+", false),
+            (&[("own", "app/+")], "api/+", false),
+            (&[("own", "app/+")], "/+", false),
+            (&[("own", "api/x")], "api/y", false),
+            (&[("own", "api/x")], "api/x+", false),
+            (&[("own", "api/v1+ a")], "api/v1+", false),
+            (&[("own", "api/x"), ("other", "/x")], "/x", false),
+            (&[("own", "app/+"), ("other", "/v1+")], "app/+", true),
+            (&[("other", "app/+")], "/v1+", true),
+        ] {
+            assert_eq!(
+                is_allowed(running, &Phase::Serving, own),
+                expected,
+                "{running:?} {own}"
+            );
+        }
     }
 
     #[test]

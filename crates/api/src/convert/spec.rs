@@ -409,6 +409,7 @@ impl From<&EngineSpec> for proto::EngineSpec {
             redirect_root: engine.rules.redirect_root,
             include_usage: engine.include_usage,
             sticky_responses: engine.sticky_responses,
+            host_header: engine.host_header.clone(),
             sessions: engine.sessions.clone().map(Into::into),
             health_contains: engine.health_contains.clone(),
             busy_status: engine.busy_status,
@@ -432,6 +433,7 @@ impl TryFrom<proto::EngineSpec> for EngineSpec {
             affinity: affinity.transpose()?,
             include_usage: message.include_usage,
             sticky_responses: message.sticky_responses,
+            host_header: message.host_header,
             sessions: message
                 .sessions
                 .map(|text| parse("engine.sessions", text))
@@ -469,6 +471,7 @@ impl From<&RouteSpec> for proto::RouteSpec {
             MODELS_REMARK
         };
         Self {
+            host: route.host.clone(),
             path: route.path.clone() + remark,
             stages: route.stages.iter().map(|stage| stage.0.into()).collect(),
             strip: route.strip.clone(),
@@ -499,6 +502,7 @@ impl TryFrom<proto::RouteSpec> for RouteSpec {
             _ => message.path,
         };
         Ok(Self {
+            host: message.host,
             path,
             stages,
             strip: message.strip,

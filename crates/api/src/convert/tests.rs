@@ -59,7 +59,7 @@ prop_compose! {
         let rules = EngineRules { strict_health, safe_retries, check_forwarded, redirect_root };
         let affinity = affinity.map(|text| text.try_into().unwrap());
         let image = image.map(|(name, digest, local_id, port)| mosec_types::spec::ImageSpec { name, digest, local_id, port });
-        EngineSpec { image, command, health, start_timeout, affinity, rules, include_usage, sticky_responses, sessions, health_contains, busy_status }
+        EngineSpec { host_header: include_usage.then(|| "localhost".into()), image, command, health, start_timeout, affinity, rules, include_usage, sticky_responses, sessions, health_contains, busy_status }
     }
 }
 
@@ -126,7 +126,7 @@ prop_compose! {
         (drain_timeout, idle_timeout, max_start_wait, priority) in (option::of(millis()), option::of(millis()), option::of(millis()), any::<u32>()),
         keys in prop_oneof![Just(KeyPolicy::None), Just(KeyPolicy::Required)],
     ) -> PipelineSpec {
-        let routes = routes.into_iter().map(|(path, stages, strip, methods)| RouteSpec { timeout: idle_timeout, protocol: drain_timeout.map(|_| mosec_types::spec::Protocol::OpenInference), jobs: (path.len() % 2 == 0).then_some(mosec_types::spec::JobSpec { keep: idle_timeout, parallel: drain_timeout.map(|_| priority) }), public: stages.len() % 2 == 0, models: vec![path.clone(); stages.len() % 3], path, stages, strip, methods }).collect();
+        let routes = routes.into_iter().map(|(path, stages, strip, methods)| RouteSpec { host: openapi.clone(), timeout: idle_timeout, protocol: drain_timeout.map(|_| mosec_types::spec::Protocol::OpenInference), jobs: (path.len() % 2 == 0).then_some(mosec_types::spec::JobSpec { keep: idle_timeout, parallel: drain_timeout.map(|_| priority) }), public: stages.len() % 2 == 0, models: vec![path.clone(); stages.len() % 3], path, stages, strip, methods }).collect();
         let spec = PipelineSpec { required_features, idle_timeout, max_start_wait, priority, name: PipelineName::new(name).unwrap(), source, stages, routes, timeout, capacity, max_request_bytes, openapi, rollout, drain_timeout, keys };
         PipelineSpec { required_features: mosec_types::feature::Feature::names_required_by(&spec), ..spec }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mosec_types::spec::{
     DEFAULT_CAPACITY, DEFAULT_ENGINE_ROUTE, DEFAULT_MAX_REQUEST_BYTES, DEFAULT_ROUTE, DEFAULT_TIMEOUT,
-    JobSpec, MAX_SPEC_BYTES, MAX_STAGES, Protocol, PythonSource, RouteSpec, conda,
+    JobSpec, MAX_SPEC_BYTES, MAX_STAGES, Protocol, PythonSource, RouteSpec, conda, normalize_host,
 };
 use mosec_types::{KeyPolicy, PipelineName, PipelineSpec, RolloutSpec, StageIndex};
 
@@ -54,6 +54,7 @@ enum Requirements {
 }
 
 struct Route {
+    host: Option<String>,
     path: Option<String>,
     stages: Option<Vec<String>>,
     strip: Option<String>,
@@ -166,6 +167,7 @@ impl FromNode for Route {
         let public = reader.optional(&fields, "public");
         let models = reader.optional(&fields, "models").map(|Names(names)| names);
         Some(Self {
+            host: reader.optional(&fields, "host"),
             path: route,
             stages,
             strip,
@@ -224,6 +226,7 @@ impl Draft {
                 .iter()
                 .enumerate()
                 .map(|(index, route)| RouteSpec {
+                    host: route.host.as_deref().map(|name| normalize_host(name).into()),
                     strip: route.strip.clone().unwrap_or_default(),
                     methods: route.methods.clone().unwrap_or_default(),
                     public: route.public.unwrap_or_default(),

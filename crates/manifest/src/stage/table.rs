@@ -9,7 +9,7 @@ use mosec_types::StageSpec;
 use mosec_types::resources::{MAX_GPUS, WHOLE_CPU, WHOLE_GPU};
 use mosec_types::spec::{
     DEFAULT_ATTEMPTS, DEFAULT_HEALTH_PATH, EngineRules, IMAGE_SECRET, MAX_ATTEMPTS, MAX_BATCH_SIZE,
-    MAX_CONCURRENCY, MAX_REPLICAS, MAX_SPREADS, SecretUse,
+    MAX_CONCURRENCY, MAX_REPLICAS, MAX_SPREADS, SecretUse, normalize_host,
 };
 use serde_json::json;
 
@@ -353,6 +353,13 @@ fn engines() -> Vec<Setting> {
             .help("Whether a browser is redirected from the path `strip`, such as `/app`, to `/app/`.")
             .read_for_engine(|engine, redirects| engine.rules.redirect_root = redirects)
             .show(|stage| (!rules(stage)?.redirect_root).then(|| Shown::plain(false))),
+        Key::text("host_header")
+            .help(
+                "Name that the engine gets in the header `Host`, such as `localhost` for Ollama. The default \
+                 is the name that the client has sent.",
+            )
+            .read_for_engine(|engine, name: String| engine.host_header = Some(normalize_host(&name).into()))
+            .show(|stage| stage.engine.as_ref()?.host_header.clone().map(Shown::plain)),
         Key::flag("include_usage")
             .with("default", false)
             .help(

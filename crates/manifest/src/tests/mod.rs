@@ -235,6 +235,7 @@ fn an_engine_needs_only_its_command() {
         rules: EngineRules::NEW,
         include_usage: false,
         sticky_responses: false,
+        host_header: None,
         health_contains: Vec::new(),
         busy_status: None,
         image: None,
@@ -267,6 +268,7 @@ stages:
     trust_forwarded: true
     redirect_root: false
     sticky_responses: true
+    host_header: LocalHost
     health_contains: READY
     busy_status: 409
     sessions: field:taskId
@@ -289,6 +291,7 @@ routes:
         affinity: Some(mosec_types::spec::Affinity::Header("X-User".into())),
         include_usage: false,
         sticky_responses: true,
+        host_header: Some("localhost".into()),
         health_contains: vec!["READY".into()],
         busy_status: Some(409),
         image: None,

@@ -60,7 +60,7 @@ impl<'a> Stores<'a> {
         let (queued, running) = own.fold((0, 0), |sum, it| (sum.0 + it.queued, sum.1 + it.running));
         Backlog {
             pipeline: pipeline.clone(),
-            path: route.path.clone(),
+            path: route.address().into(),
             model: route.models.first().cloned().unwrap_or_default(),
             queued,
             running,

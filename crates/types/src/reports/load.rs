@@ -79,6 +79,7 @@ pub struct JobReport {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backlog {
     pub pipeline: PipelineName,
+    /// The result of [`RouteSpec::address`].
     pub path: String,
     /// One of the route's `models`. Empty if it has none.
     pub model: String,
@@ -91,6 +92,6 @@ pub struct Backlog {
 impl Backlog {
     /// Returns whether these are jobs of `route`, which belongs to their pipeline.
     pub fn is_for(&self, route: &RouteSpec) -> bool {
-        self.path == route.path && (self.model.is_empty() || route.models.contains(&self.model))
+        self.path == route.address() && (self.model.is_empty() || route.models.contains(&self.model))
     }
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::host::check_host;
 use super::{ImageSpec, Problems, is_header_name, millis};
 
 /// Default of [`EngineSpec::health`]. Most inference engines provide this path.
@@ -49,6 +50,9 @@ pub struct EngineSpec {
     /// If set, all requests of a session reach the process that has begun it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sessions: Option<Sessions>,
+    /// If set, the engine gets this name in the header `Host`, instead of the one that the client has sent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_header: Option<String>,
     /// Unless this is empty, a health check passes only if its body has one of these texts as whole words.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub health_contains: Vec<String>,
@@ -191,6 +195,7 @@ impl EngineSpec {
             include_usage: false,
             sticky_responses: false,
             sessions: None,
+            host_header: None,
             health_contains: Vec::new(),
             busy_status: None,
             image: None,
@@ -216,6 +221,9 @@ impl EngineSpec {
         problems.check(can_be_split(command), &format!("{at}.command"), || {
             format!("expected a closing quote for each opening one, and no backslash at the end, found {command:?}")
         });
+        if let Some(Err(problem)) = self.host_header.as_deref().map(check_host) {
+            problems.check(false, &format!("{at}.host_header"), || problem);
+        }
         problems.check(self.health.starts_with('/'), &format!("{at}.health"), || {
             format!("expected a path that starts with '/', found {:?}", self.health)
         });

@@ -4,6 +4,7 @@ mod calls;
 pub mod conda;
 mod engine;
 mod header;
+mod host;
 mod image;
 mod jobs;
 pub(crate) mod millis;
@@ -35,6 +36,7 @@ pub use self::engine::{
     DEFAULT_START_TIMEOUT, EngineRules, EngineSpec, Sessions,
 };
 use self::header::is_header_name;
+pub use self::host::{normalize_host, split_address};
 pub use self::image::{
     CONTAINER_RUNTIMES, CONTAINERS_LABEL, DEFAULT_REGISTRY, IMAGE_SECRET, ImageName, ImageSpec,
 };

@@ -19,6 +19,20 @@ impl PipelineSpec {
         names.map(String::as_str).collect()
     }
 
+    /// Returns a model that both pipelines have at the same host, or both without a host.
+    pub fn shared_model<'a>(&self, other: &'a Self) -> Option<&'a str> {
+        let own = BTreeSet::from_iter(self.models_with_hosts());
+        let shared = other.models_with_hosts().find(|model| own.contains(model));
+        shared.map(|(_, name)| name)
+    }
+
+    fn models_with_hosts(&self) -> impl Iterator<Item = (Option<&str>, &str)> {
+        self.routes.iter().flat_map(|route| {
+            let names = route.models.iter();
+            names.map(|name| (route.host.as_deref(), name.as_str()))
+        })
+    }
+
     /// Checks that a public route cannot reach a protected model. In a malformed body, a stage may find another name than
     /// the gateway.
     pub(super) fn validate_public_models(&self, problems: &mut Problems) {
@@ -69,8 +83,8 @@ impl PipelineSpec {
     pub(super) fn validate_shared_paths(&self, problems: &mut Problems) {
         let (mut paths, mut models) = (BTreeMap::new(), BTreeSet::new());
         for (index, route) in self.routes.iter().enumerate() {
-            let path = &route.path;
-            if let Some(other) = paths.insert(path, route) {
+            let path = route.address();
+            if let Some(other) = paths.insert(path.clone(), route) {
                 problems.check(
                     !route.conflicts_with(other),
                     &format!("routes[{index}].path"),
@@ -85,7 +99,7 @@ impl PipelineSpec {
             }
             let at = format!("routes[{index}].models");
             for name in route.models.iter().take(MAX_MODELS) {
-                problems.check(models.insert((path, name)), &at, || {
+                problems.check(models.insert((path.clone(), name)), &at, || {
                     format!("the model {name:?} is listed twice for the path {path:?}: remove one entry")
                 });
             }
@@ -96,9 +110,9 @@ impl PipelineSpec {
 impl RouteSpec {
     /// Returns whether both routes have a path in common, and one of them needs it for itself.
     pub fn conflicts_with(&self, other: &Self) -> bool {
-        (self.path == other.path && (self.models.is_empty() || other.models.is_empty()))
-            || self.has_call(&other.path)
-            || other.has_call(&self.path)
+        let needs_same_path = self.path == other.path && (self.models.is_empty() || other.models.is_empty());
+        self.host == other.host
+            && (needs_same_path || self.has_call(&other.path) || other.has_call(&self.path))
     }
 
     pub(super) fn validate_models(&self, at: &str, problems: &mut Problems) {

@@ -11,6 +11,9 @@ use crate::units::parse_choice;
 /// Precedes the name of a model in the path of its route.
 pub const TENSOR_MODELS_PATH: &str = "/v2/models/";
 
+/// Pages that gateways have while some route has a protocol. Its clients send their keys there, too.
+pub const PROTOCOL_PAGES: [&str; 4] = ["/v2", "/v2/", "/v2/health/live", "/v2/health/ready"];
+
 /// A standard that defines the paths and errors of a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::host::check_host;
 use super::protocol::{Protocol, model_path};
 use super::{Problems, optional_millis};
 use crate::id::StageIndex;
@@ -36,6 +37,9 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RouteSpec {
+    /// If set, the route gets only the requests for this host name, and goes before the routes without one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
     pub path: String,
     pub stages: Vec<StageIndex>,
     /// Start of `path` that is removed before an engine gets the request. Empty if the engine gets the whole path.
@@ -84,6 +88,9 @@ impl RouteSpec {
     }
 
     pub(super) fn validate(&self, at: &str, stages: usize, problems: &mut Problems) {
+        if let Some(Err(problem)) = self.host.as_deref().map(check_host) {
+            problems.check(false, &format!("{at}.host"), || problem);
+        }
         let path = format!("{at}.path");
         problems.check(
             self.path.starts_with('/') && !self.path.contains(['?', '#', '{', '}']),

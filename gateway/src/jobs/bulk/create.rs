@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hyper::HeaderMap;
+use hyper::http::request::Parts;
 use mosec_jobs::bulk::{BatchRequest, Routes};
 use mosec_types::units;
 use serde::Deserialize;
@@ -13,6 +13,7 @@ use super::call::{BulkError, BulkRequest, BulkResult, respond};
 use super::{batches, files};
 use crate::http::hint;
 use crate::jobs::{template, webhooks};
+use crate::request::host;
 use crate::request::inbound::Inbound;
 use crate::request::receive::read_early;
 
@@ -38,7 +39,8 @@ pub(super) async fn create(call: &BulkRequest<'_>, request: &mut Inbound) -> Bul
     let body = read_early(call.shared, request, MAX_BODY_BYTES).await?;
     let settings: BulkSettings = serde_json::from_str(&mosec_files::text::decode_lossy(&body))
         .map_err(|error| BulkError::Invalid(format!("cannot read the JSON of the batch: {error}")))?;
-    let routes = find_routes(call, &settings.endpoint, &request.head.headers)?;
+    host::mark(call.shared, &call.shared.router.routes.load(), request);
+    let routes = find_routes(call, &settings.endpoint, &request.head)?;
     let completion_window = settings.completion_window.unwrap_or_else(|| "24h".into());
     let seconds = settings
         .output_expires_after
@@ -71,8 +73,8 @@ pub(super) async fn create(call: &BulkRequest<'_>, request: &mut Inbound) -> Bul
     Ok(response)
 }
 
-fn find_routes(call: &BulkRequest<'_>, endpoint: &str, headers: &HeaderMap) -> Result<Routes, BulkError> {
-    let routes = template::for_batch(call.shared, &call.caller, endpoint, headers)
+fn find_routes(call: &BulkRequest<'_>, endpoint: &str, head: &Parts) -> Result<Routes, BulkError> {
+    let routes = template::for_batch(call.shared, &call.caller, endpoint, head)
         .filter(|_| endpoint.len() <= MAX_ENDPOINT_BYTES);
     if routes.is_none() && template::needs_key(call.shared, endpoint) {
         call.caller.require_key()?;

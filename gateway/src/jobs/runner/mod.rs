@@ -189,7 +189,7 @@ impl Runner<'_> {
     fn state_of(&mut self, queue: &JobQueue) -> &mut JobQueueState {
         self.queues.entry(queue.clone()).or_insert_with(|| {
             let shared = &self.common.shared;
-            let metrics = Arc::new(shared.metrics.jobs.of(queue.pipeline.as_str(), &queue.path));
+            let metrics = Arc::new(shared.metrics.jobs.of(queue.pipeline.as_str(), &queue.address));
             let wake = Arc::new(Notify::new());
             let stop = self.stop.child_token();
             let figures = Arc::<Figures>::default();
@@ -227,14 +227,14 @@ impl Runner<'_> {
         // The models of a path share their labels.
         let mut by_path: HashMap<_, (u64, u64, Duration)> = HashMap::new();
         for (queue, backlog) in backlogs {
-            let (queued, running, oldest) = by_path.entry((&queue.pipeline, &queue.path)).or_default();
+            let (queued, running, oldest) = by_path.entry((&queue.pipeline, &queue.address)).or_default();
             *queued += backlog.queued;
             *running += backlog.running;
             *oldest = backlog.oldest.max(*oldest);
         }
         for (queue, JobQueueState { metrics, .. }) in &self.queues {
             let (queued, running, oldest) = by_path
-                .get(&(&queue.pipeline, &queue.path))
+                .get(&(&queue.pipeline, &queue.address))
                 .copied()
                 .unwrap_or_default();
             metrics.queued.set(saturating_i64(queued));
@@ -243,7 +243,7 @@ impl Runner<'_> {
         }
         let reported = backlogs.iter().map(|(queue, backlog)| load::Backlog {
             pipeline: queue.pipeline.clone(),
-            path: queue.path.clone(),
+            path: queue.address.clone(),
             model: queue.model.clone(),
             queued: backlog.queued,
             running: backlog.running,
@@ -265,7 +265,7 @@ impl Runner<'_> {
             if !is_current || !is_waiting || queue.is_deployed(&topology) {
                 state.last_deployed = Instant::now();
             } else if state.last_deployed.elapsed() >= self.job_store.lease / 6 {
-                let text = format!("the route {} was deleted before the job started", queue.path);
+                let text = format!("the route {} was deleted before the job started", queue.address);
                 let response =
                     failure::respond(StatusCode::NOT_FOUND, "unknown_route", text, ErrorFormat::Text);
                 let count = self

@@ -17,6 +17,7 @@ use crate::request::inbound::{Inbound, RequestSender};
 use crate::request::job::JobContext;
 use crate::request::{self};
 use crate::routing::route::Route;
+use crate::routing::table::hosts::RouteHost;
 use crate::shared::Shared;
 
 /// The facts by which a job that has failed selects its next revision and replica.
@@ -42,7 +43,7 @@ pub(super) async fn send(
             None,
         );
     };
-    if let Some(refusal) = bulk::refuse_large_line(shared, claim, request.head.uri.path()) {
+    if let Some(refusal) = bulk::refuse_large_line(shared, claim, &request.head) {
         return (refusal.into(), None);
     }
     if let Err(code) = shared.admission.reserve(&mut request.permits) {
@@ -75,6 +76,10 @@ async fn run(
         Ok(admitted) => admitted,
         Err(reply) => return (reply, None),
     };
+    // The route has been removed since the claim, and one without a host has taken its place.
+    if admitted.route.host() != RouteHost::of(&request.head) {
+        return (interrupted(ErrorCode::Draining, format), None);
+    }
     if let Some(RepeatRouting { failed, working, .. }) = repeat {
         let selected =
             shared
@@ -96,6 +101,10 @@ fn restore(store: &Store, stored: &Message, context: Arc<JobContext>) -> Option<
     let (peer, target) = message::decode_target(lines)?;
     let body = RequestBody::from(body);
     let (mut head, body) = HttpRequest::post(target).body(body).ok()?.into_parts();
+    if let Some(host) = head.uri.host() {
+        head.extensions.insert(RouteHost(host.into()));
+        head.uri = head.uri.path_and_query()?.clone().into();
+    }
     head.headers = message::decode_headers(lines);
     head.headers.insert(CONTENT_LENGTH, body.length()?.into());
     head.headers

@@ -27,7 +27,7 @@ pub(super) fn respond(
 ) -> Option<Result<HttpResponse, ModelRefusal>> {
     let path = head.uri.path();
     let table = shared.router.routes.load();
-    let models = &table.models.by_name;
+    let models = &table.for_request(head).models.by_name;
     // A base URL such as `/team/v1` has a list of its own.
     let (prefix, path) = path.split_at(path.find(MODELS_PATH)?);
     let base = format!("{prefix}/v1");
@@ -69,14 +69,20 @@ pub(super) fn respond(
 }
 
 /// Returns the error for a model that has no route for a request.
-pub(super) fn not_found(shared: &Shared, name: String, path: &str, key: Option<&KnownKey>) -> ModelRefusal {
+pub(super) fn not_found(shared: &Shared, name: String, head: &Parts, key: Option<&KnownKey>) -> ModelRefusal {
     let table = shared.router.routes.load();
-    let routes = table.models.by_name.get(&*name).into_iter().flatten();
+    let routes = table
+        .for_request(head)
+        .models
+        .by_name
+        .get(&*name)
+        .into_iter()
+        .flatten();
     let paths: Vec<_> = routes
         .filter(|route| route.is_open_to(key))
         .map(|route| route.path.clone())
         .collect();
-    match hint::of_other_chat_api(path) {
+    match hint::of_other_chat_api(head.uri.path()) {
         Some((chat, remedy)) if paths.contains(&chat) => ModelRefusal::OtherApi { name, chat, remedy },
         _ => ModelRefusal::NotFound { name, paths },
     }

@@ -24,9 +24,9 @@ use mosec_types::ErrorCode;
 
 pub(super) use self::meter::TokenMeter;
 use self::refusal::ModelRefusal;
-use super::body_work;
 use super::inbound::Inbound;
 use super::receive::read_early;
+use super::{body_work, host};
 use crate::http::errors::ErrorFormat;
 use crate::http::reply::Reply;
 use crate::http::response::{self, HttpResponse};
@@ -37,21 +37,34 @@ use crate::routing::route::Route;
 use crate::shared::Shared;
 use crate::{access_log, pages};
 
-/// Selects the route of a request whose path has no route of its own.
+/// Selects the route of a request whose path alone does not decide about it.
 ///
 /// # Errors
 ///
 /// Returns the reply if the request is for no pipeline: an error, the list of models, a redirect, or another page.
 #[expect(clippy::result_large_err, reason = "the caller returns the reply as it is")]
 pub(super) async fn select(shared: &Shared, request: &mut Inbound) -> Result<Arc<Route>, Reply> {
-    let is_requested = |path: &String| path == request.head.uri.path();
-    if shared.router.routes.load().health_paths.iter().any(is_requested) {
+    let (is_health_path, candidates) = {
+        let table = shared.router.routes.load();
+        if table.has_hosts() && !pages::is_health_check(&request.head) {
+            host::mark(shared, &table, request);
+            if let Some(route) = shared.router.select_with_host(&table, &request.head) {
+                return Ok(route);
+            }
+        }
+        let head = &request.head;
+        let (table, path) = (table.for_request(head), head.uri.path());
+        (
+            table.health_paths.iter().any(|it| it == path),
+            table.candidates(path),
+        )
+    };
+    if is_health_path {
         request.discard_body().await;
         let page = pages::health::readiness_page(shared);
         return Err(response::complete(page, shared.new_request_id(), &request.head.method).into());
     }
     let head = &request.head;
-    let candidates = shared.router.routes.load().candidates(head.uri.path());
     let candidates = candidates.filter(|_| !pages::is_health_check(head));
     let has_app = |key: Option<&KnownKey>| {
         candidates
@@ -76,6 +89,11 @@ pub(super) async fn select(shared: &Shared, request: &mut Inbound) -> Result<Arc
             }
         }
         (None, None) => {
+            // The last host may have been removed since the first lookup.
+            let route = shared.router.select_route(head.uri.path(), &head.headers);
+            if let Some(route) = route.filter(|_| !pages::is_health_check(head)) {
+                return Ok(route);
+            }
             let Some(response) = pages::tensors::respond(shared, head) else {
                 return Err(pages::serve(shared, head).await.into());
             };
@@ -150,9 +168,7 @@ async fn select_among(
         name = unnamed::find_model(&candidates, head, key.as_deref().ok());
     }
     // The topology may have changed during the upload, so the route is looked up again.
-    let route = shared
-        .router
-        .select_model(head.uri.path(), name.as_deref().ok(), &head.headers);
+    let route = shared.router.select_model(head, name.as_deref().ok());
     let key = match (&request.sender.job, &route) {
         (Some(job), Some(route)) => shared.keys.find_stored(&job.owner, Some(&route.pipeline.name)),
         _ => key,
@@ -168,7 +184,7 @@ async fn select_among(
         {
             return Ok(ControlFlow::Break(response));
         }
-        return Err(list::not_found(shared, name?, head.uri.path(), known_key));
+        return Err(list::not_found(shared, name?, head, known_key));
     };
     access_log::record(|line| line.route = Some(route.names()));
     match key {

@@ -122,6 +122,9 @@ pub(super) fn for_replica(
     } else {
         forwarded::extend(headers, source);
     }
+    if let Some(name) = route.engine().and_then(|engine| engine.host_header.as_deref()) {
+        headers.insert(HOST, HeaderValue::from_str(name).ok().ok_or(ErrorCode::Internal)?);
+    }
     // HTTP/1.0 clients may omit it, but many engines reject HTTP/1.1 requests without it.
     headers
         .entry(HOST)

@@ -1,5 +1,6 @@
 //! Maps request paths to the first stages of revisions.
 
+pub(crate) mod hosts;
 #[cfg(test)]
 mod tests;
 
@@ -21,6 +22,9 @@ use super::weighted::{PathRoutes, WeightedRoute};
 use crate::metrics::revision::{MetricsByRevision, OwnedMetrics, RevisionFamilies};
 
 /// All routes of a topology.
+///
+/// Its paths and models are those of the routes without a host. Each host has a table of its own, which
+/// [`Self::for_request`] selects. The lists of routes include all hosts.
 #[derive(Default)]
 pub(crate) struct RouteTable {
     /// An entry is empty if its routes are in `models`, or if it is one of `health_paths`.
@@ -31,6 +35,8 @@ pub(crate) struct RouteTable {
     engine_paths: Vec<String>,
     /// Values of `--health-paths` that no route has.
     pub(crate) health_paths: Vec<String>,
+    /// These tables have no hosts, pipelines or revisions.
+    hosts: HashMap<Arc<str>, Self>,
     /// Pipelines that accept requests, starting with the oldest.
     pipelines: Vec<Arc<PipelineSpec>>,
     /// Metrics of all revisions in the topology, including those that accept no further requests.
@@ -45,9 +51,7 @@ impl RouteTable {
         let accepts_requests = |deployment: &&Deployment| deployment.phase.accepts_requests();
         let mut deployments: Vec<_> = topology.deployments.iter().filter(accepts_requests).collect();
         deployments.sort_by_key(|deployment| deployment.revision);
-        let mut paths: HashMap<String, PathRoutes> = HashMap::new();
-        let mut with_models = Vec::new();
-        let mut tensors = TensorRoutes::default();
+        let mut by_host: HashMap<Option<Arc<str>>, Vec<WeightedRoute>> = HashMap::new();
         let mut protected: HashMap<_, Vec<&PipelineSpec>> = HashMap::new();
         for Deployment { spec, .. } in deployments.iter().filter(|it| it.spec.keys.is_required()) {
             protected.entry(&spec.name).or_default().push(spec);
@@ -66,20 +70,39 @@ impl RouteTable {
                     weight: deployment.weight,
                     header: header.clone(),
                 };
-                tensors.add(&weighted);
-                match weighted.route.model {
-                    Some(_) => with_models.push(weighted),
-                    None => paths
-                        .entry(weighted.route.path.clone())
-                        .or_default()
-                        .add(weighted),
-                }
+                let host = weighted.route.host().map(Arc::from);
+                by_host.entry(host).or_default().push(weighted);
             }
+        }
+        let mut table = Self::of_routes(by_host.remove(&None).unwrap_or_default());
+        for (host, routes) in by_host {
+            let of_host = Self::of_routes(routes);
+            table.tensors.include_limits_of(&of_host.tensors);
+            table.hosts.extend(host.map(|name| (name, of_host)));
         }
         // While one revision replaces another, the OpenAPI document is that of the older one.
         let mut names = HashSet::new();
         let oldest = deployments.iter().filter(|it| names.insert(&it.spec.name));
-        let pipelines = oldest.map(|it| it.spec.clone()).collect();
+        table.pipelines = oldest.map(|it| it.spec.clone()).collect();
+        table.revisions = revisions;
+        table
+    }
+
+    /// Creates the table of routes that have the same host, or none.
+    fn of_routes(routes: Vec<WeightedRoute>) -> Self {
+        let mut paths: HashMap<String, PathRoutes> = HashMap::new();
+        let mut with_models = Vec::new();
+        let mut tensors = TensorRoutes::default();
+        for weighted in routes {
+            tensors.add(&weighted);
+            match weighted.route.model {
+                Some(_) => with_models.push(weighted),
+                None => paths
+                    .entry(weighted.route.path.clone())
+                    .or_default()
+                    .add(weighted),
+            }
+        }
         let models = ModelTable::new(with_models, &mut paths);
         let routes = paths
             .values()
@@ -96,24 +119,32 @@ impl RouteTable {
             models,
             tensors,
             engine_paths,
-            health_paths: Vec::new(),
-            pipelines,
-            revisions,
+            ..Self::default()
         }
     }
 
     /// Takes these paths from the engines above them. A route with the same path keeps it, because it may have clients.
     pub(super) fn with_health_paths(mut self, paths: &[String], previous: &Self) -> Self {
+        self.add_health_paths(paths, Some(previous));
+        for (name, table) in &mut self.hosts {
+            table.add_health_paths(paths, previous.hosts.get(name));
+        }
+        self
+    }
+
+    fn add_health_paths(&mut self, paths: &[String], previous: Option<&Self>) {
         for path in paths {
-            let has_route = |table: &Self| table.routes().any(|route| route.path == *path);
-            if !has_route(&self) {
+            let has_route = |table: &Self| {
+                let mut routes = table.own_path_routes().flat_map(PathRoutes::routes);
+                routes.any(|route| route.path == *path)
+            };
+            if !has_route(self) {
                 self.paths.entry(path.clone()).or_default();
                 self.health_paths.push(path.clone());
-            } else if !has_route(previous) {
+            } else if !previous.is_some_and(has_route) {
                 tracing::error!(path, "a route hides one of --health-paths: change one of them");
             }
         }
-        self
     }
 
     /// Returns the routes of a path. If there are none, returns those of the engine whose path is the closest parent.
@@ -152,18 +183,24 @@ impl RouteTable {
 
     /// Returns the routes that take over the requests of a route.
     pub(super) fn successors(&self, replaced: &Route) -> Option<PathRoutes> {
-        self.find_model(&replaced.path, replaced.model.as_deref())
-            .or_else(|| {
-                // If an update has added `models`, earlier requests have no name. With one route, they need none.
-                let pipeline = self
-                    .pipelines()
-                    .find(|spec| spec.name == replaced.pipeline.name)?;
-                let mut routes = pipeline.routes.iter().filter(|route| route.path == replaced.path);
-                match (&replaced.model, routes.next(), routes.next()) {
-                    (None, Some(only), None) => self.find_model(&only.path, Some(only.models.first()?)),
-                    _ => None,
-                }
-            })
+        let (path, model) = (&replaced.path, replaced.model.as_deref());
+        let find = |host: Option<&str>, model: Option<&str>| self.of_host(host)?.find_model(path, model);
+        find(replaced.host(), model).or_else(|| {
+            // An update may have changed `host`, or added `models`. Earlier requests then have no name, and with one
+            // route, they need none.
+            let pipeline = self
+                .pipelines()
+                .find(|spec| spec.name == replaced.pipeline.name)?;
+            let mut routes = Vec::from_iter(pipeline.routes.iter().filter(|route| route.path == *path));
+            if routes.len() > 1 {
+                routes.retain(|route| route.host.as_deref() == replaced.host());
+            }
+            let [only] = routes[..] else { return None };
+            find(
+                only.host.as_deref(),
+                model.or(only.models.first().map(String::as_str)),
+            )
+        })
     }
 
     /// Returns the route with the largest weight of each path and model, sorted by path. A route with several models
@@ -180,6 +217,10 @@ impl RouteTable {
     }
 
     fn path_routes(&self) -> impl Iterator<Item = &PathRoutes> {
+        self.tables().flat_map(Self::own_path_routes)
+    }
+
+    fn own_path_routes(&self) -> impl Iterator<Item = &PathRoutes> {
         self.paths.values().chain(self.models.path_routes())
     }
 

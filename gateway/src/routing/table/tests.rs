@@ -47,6 +47,65 @@ fn new_table(deployments: Vec<Deployment>) -> RouteTable {
     RouteTable::new(&topology, &RouteTable::default(), &metrics.unwrap().of_revisions)
 }
 
+/// Returns a table with one pipeline for each address. A `+` at its end stands for an engine, and models follow after spaces.
+fn table_of_addresses(addresses: &[&str]) -> RouteTable {
+    let deployments = (1..).zip(addresses).map(|(revision, text)| {
+        let mut words = text.split(' ');
+        let address = words.next().unwrap();
+        let (host, path) = mosec_types::spec::split_address(address.trim_end_matches('+'));
+        let mut spec = Arc::unwrap_or_clone(spec(&["a"], &[(path, &[0])]));
+        spec.name = PipelineName::new(format!("p{revision}")).unwrap();
+        spec.routes[0].host = host.map(Into::into);
+        spec.routes[0].models = words.map(Into::into).collect();
+        if address.ends_with('+') {
+            spec.stages[0].engine = Some(mosec_types::spec::EngineSpec::new("serve {port}"));
+        }
+        (revision, Phase::Serving, Arc::new(spec))
+    });
+    table(&Vec::from_iter(deployments))
+}
+
+#[test]
+fn the_routes_of_a_host_go_before_those_without_one() {
+    let table = table_of_addresses(&["/v1+", "/x", "a/+", "b/x", "c/v1/chat m"]);
+    let table = table.with_health_paths(&["/ping".into()], &RouteTable::default());
+    for (host, path, expected) in [
+        (None, "/x", Some(2)),
+        (None, "/y", None),
+        (Some("unknown"), "/x", Some(2)),
+        (Some("a"), "/x", Some(3)),
+        (Some("a"), "/v1/chat", Some(3)),
+        (Some("a"), "/metrics", None),
+        (Some("a"), "/mosec/jobs/1", None),
+        (Some("a"), "/ping", None),
+        (Some("b"), "/x", Some(4)),
+        (Some("b"), "/v1/chat", Some(1)),
+        (Some("c"), "/v1/chat", Some(5)),
+        (Some("c"), "/v1/embed", Some(1)),
+        (Some("c"), "/v1/models", None),
+    ] {
+        let routes = table.for_path(host, path).find_model(path, Some("m"));
+        let revision = routes.map(|it| it.main_route().unwrap().first_stage.revision.0);
+        assert_eq!(revision, expected, "{host:?} {path}");
+    }
+    assert_eq!(table.first_stages().len(), 5);
+}
+
+#[test]
+fn requests_follow_their_pipeline_to_another_host_but_reach_no_other_pipeline() {
+    let before = table_of_addresses(&["a/x"]);
+    let replaced = before.routes().next().unwrap();
+    for (after, expected) in [
+        (["b/x", "/x"], Some(1)),
+        (["/x", "b/x"], Some(1)),
+        (["b/y", "/x"], None),
+    ] {
+        let successors = table_of_addresses(&after).successors(replaced);
+        let revision = successors.map(|it| it.main_route().unwrap().first_stage.revision.0);
+        assert_eq!(revision, expected, "{after:?}");
+    }
+}
+
 /// Returns the route of the first request to `path`.
 fn route<'t>(table: &'t RouteTable, path: &str) -> Option<&'t Arc<Route>> {
     table.find(path)?.select(&HeaderMap::new(), 0)

@@ -100,7 +100,7 @@ pub(super) fn format_settings(spec: &PipelineSpec) -> String {
         let _ = writeln!(
             text,
             "route     {}: {}{}",
-            sanitize(&route.path),
+            sanitize(&route.address()),
             stages.join(" -> "),
             sanitize(&(strip + &methods + &models + protocol + public + &jobs + &timeout))
         );

@@ -41,7 +41,8 @@ impl BacklogReport {
     /// Returns the input of the advice, unless failed jobs may hold back the others.
     pub(super) fn for_advice<'a>(&self, spec: &'a PipelineSpec) -> Option<Jobs<'a>> {
         let mut routes = spec.routes.iter();
-        let route = routes.find(|it| it.path == self.route && it.models.first() == self.model.as_ref())?;
+        let route =
+            routes.find(|it| it.address() == self.route && it.models.first() == self.model.as_ref())?;
         self.repeating.is_none().then_some(Jobs {
             route,
             queued: self.queued,

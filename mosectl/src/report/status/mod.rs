@@ -732,7 +732,8 @@ fn revision_report(
         slow: counts.slow,
     };
     let unreachable = nodes.iter().flat_map(|node| &node.report.unreachable);
-    let (paths, mut seen) = (spec.routes.iter().map(|route| &route.path), BTreeSet::new());
+    let addresses = spec.routes.iter().map(|route| route.address().into_owned());
+    let mut seen = BTreeSet::new();
     let may_stop = spec.idle_timeout.is_some() && deployment.phase == Phase::Serving;
     RevisionReport {
         unreachable: unreachable.filter(|it| it.affects(deployment)).cloned().collect(),
@@ -744,7 +745,7 @@ fn revision_report(
             Phase::Failed { reason } => Some(reason.clone()),
             _ => None,
         },
-        routes: paths.filter(|&path| seen.insert(path)).cloned().collect(),
+        routes: addresses.filter(|it| seen.insert(it.clone())).collect(),
         models: spec.models().into_iter().map(Into::into).collect(),
         stages: deployment.stages().map(stage).collect(),
         weight: deployment.weight,

@@ -58,6 +58,7 @@ class Engine:
     include_usage: bool
     sticky_responses: bool
     sessions: str | None
+    host_header: str | None
     replicas: int | None
     max_replicas: int | None
     target_load: str | None

@@ -23,10 +23,11 @@ _JOB_TIMEOUT = 3_600_000
 
 
 class Route(NamedTuple):
-    """Identifies a route. Routes with different models may share a path."""
+    """Identifies a route. Routes with different models or hosts may share a path."""
 
     path: str
     models: tuple[str, ...] = ()
+    host: str | None = None
 
 
 class Routes:
@@ -41,8 +42,8 @@ class Routes:
         self._public: set[Route] = set()
         #: `JobSpec` of each route that accepts jobs.
         self.jobs: dict[Route, dict[str, Any]] = {}
-        #: The protocol of each path that has one.
-        self.protocols: dict[str, str] = {}
+        #: The protocol of each host and path that has one.
+        self.protocols: dict[tuple[str | None, str], str] = {}
         #: In ms. Zero if the route has no timeout of its own.
         self._timeouts: dict[Route, int] = {}
         #: `strip` of each route with an engine.
@@ -51,13 +52,19 @@ class Routes:
         self._unrouted: list[calls.Stage] = []
 
     def append_worker(
-        self, stage: Runtime, paths: list[str], models: str | Sequence[str], methods: Sequence[str] | None, public: bool
+        self,
+        stage: Runtime,
+        paths: list[str],
+        models: str | Sequence[str],
+        methods: Sequence[str] | None,
+        public: bool,
+        host: str | None = None,
     ) -> None:
         """`paths`: the result of `to_paths`."""
         self._check_names([stage])
         if not paths:
             self._add_unrouted(stage, models=models, methods=methods, public=public)
-        routes = self._routes_of(paths, models)
+        routes = self._routes_of(paths, models, host)
         for route in routes:
             calls.check_route(route.path, [*self.workers.get(route, ()), stage])
         if methods is not None:
@@ -66,12 +73,14 @@ class Routes:
         for route in routes:
             self.workers.setdefault(route, []).append(stage)
 
-    def append_engine(self, engine: Engine, paths: list[str], models: str | Sequence[str], public: bool) -> None:
+    def append_engine(
+        self, engine: Engine, paths: list[str], models: str | Sequence[str], public: bool, host: str | None = None
+    ) -> None:
         """`paths`: the result of `to_paths`."""
         self._check_names([engine])
         if not paths:
-            self._add_unrouted(engine, models=models, strip=engine.strip, public=public)
-        routes = self._routes_of(paths, models)
+            self._add_unrouted(engine, models=models, strip=engine.strip, public=public, host=host)
+        routes = self._routes_of(paths, models, host)
         for route in routes:
             self._check_free(route)
             self.engines[route], self._strip[route] = engine, engine.strip
@@ -86,10 +95,11 @@ class Routes:
         public: bool,
         models: str | Sequence[str],
         timeout: float | str | None,
+        host: str | None,
     ) -> None:
         millis = 0 if timeout is None else max(1, round(1000 * seconds(f"timeout of route {path!r}", timeout)))
         is_engine = isinstance(stages, list | tuple) and any(isinstance(stage, Engine) for stage in stages)
-        [route] = self._routes_of(to_paths([path], is_engine), models)
+        [route] = self._routes_of(to_paths([path], is_engine), models, host)
         self._check_free(route)
         if not isinstance(stages, list | tuple):
             raise TypeError(f"route {path!r}: expected a list of stages, found {stages!r}")
@@ -100,13 +110,13 @@ class Routes:
         if engine := next((stage for stage in stages if isinstance(stage, Engine)), None):
             if len(stages) > 1 or methods is not None:
                 raise ValueError(f"route {path!r}: an engine gets all requests: remove other stages and `methods`")
-            self.append_engine(engine, [path], models, public)
+            self.append_engine(engine, [path], models, public, host)
             self._strip[route] = strip
         elif strip:
             raise ValueError(f"route {path!r}: `strip` only applies to routes with an engine: remove it")
         else:
             for stage in _checked_workers(path, stages):
-                self.append_worker(stage, [path], models, methods, public)
+                self.append_worker(stage, [path], models, methods, public, host)
         self._timeouts[route] = millis
 
     def register(
@@ -125,25 +135,28 @@ class Routes:
         self._set_methods({Route(path): names for path, names in methods.items()})
         self.workers = {Route(path): stages for path, stages in routes.items()}
 
-    def set_jobs(self, paths: list[str], models: str | Sequence[str], jobs: bool | settings.Jobs) -> None:
+    def set_jobs(
+        self, paths: list[str], models: str | Sequence[str], jobs: bool | settings.Jobs, host: str | None = None
+    ) -> None:
         """Lets routes accept jobs. `False` keeps the setting of another stage, and `True` keeps its details."""
         if not paths and jobs not in (False, None):
             raise ValueError("`jobs` is a setting of a route, but the stage has `route=None`: set it for its caller")
-        for route in self._routes_of(paths, models):
+        for route in self._routes_of(paths, models, host):
             if (spec := settings.read_jobs(route.path, jobs)) is None:
                 continue
             if (known := self.jobs.get(route)) and spec and known != spec:
                 raise ValueError(f"route {route.path!r} has other settings for `jobs` than {jobs}: list them once")
             self.jobs[route] = known or spec
 
-    def set_protocol(self, paths: list[str], protocol: str | None) -> None:
+    def set_protocol(self, paths: list[str], protocol: str | None, host: str | None = None) -> None:
         """`validate` in crates/types/src/spec checks the routes later."""
         if protocol is None:
             return
         if not paths:
             raise ValueError("`protocol` is a setting of a route, but the stage has `route=None`: remove it")
+        addresses = [(_normalize_host(host), path) for path in paths]
         try:
-            self.protocols |= dict.fromkeys(paths, _native.parse_choice(str(protocol), ("open_inference",)))
+            self.protocols |= dict.fromkeys(addresses, _native.parse_choice(str(protocol), ("open_inference",)))
         except ValueError as error:
             raise ValueError(f"route {paths[0]!r}: {error} as `protocol`, found {protocol!r}") from None
 
@@ -237,32 +250,33 @@ class Routes:
         methods = {route.path: self._methods.get(route, ["POST"]) for route in self.workers}
         return openapi.generate(workers, [route.path for route in self.engines], methods)
 
-    def _routes_of(self, paths: list[str], models: str | Sequence[str]) -> list[Route]:
+    def _routes_of(self, paths: list[str], models: str | Sequence[str], host: str | None) -> list[Route]:
         """Returns the routes of a new stage. `validate` in crates/types/src/spec checks the names later."""
         names = [models] if isinstance(models, str) else models
         if not isinstance(names, Sequence) or not all(isinstance(name, str) for name in names):
             raise TypeError(f'expected a list of names such as ["qwen"] as models, found {models!r}')
-        new = set(names)
+        new, host = set(names), _normalize_host(host)
         for other in (*self.workers, *self.engines):
             are_distinct = new and other.models and new.isdisjoint(other.models)
-            if other.path in paths and new != set(other.models) and not are_distinct:
+            if other.host == host and other.path in paths and new != set(other.models) and not are_distinct:
                 raise ValueError(
                     f"route {other.path!r} has the models {list(other.models)}, found {list(names)}: pass the same "
                     "`models` for each stage of a route, and different ones for each route of a path"
                 )
-        return [Route(path, tuple(sorted(new))) for path in paths]
+        return [Route(path, tuple(sorted(new)), host) for path in paths]
 
     def _route_spec(self, route: Route) -> dict[str, Any]:
         fields = {"path": route.path, "models": list(route.models), "public": route in self._public}
         fields["timeout"] = self._timeouts.get(route)
-        fields["protocol"] = self.protocols.get(route.path)
+        fields["protocol"] = self.protocols.get((route.host, route.path))
         jobs = {"jobs": self.jobs[route]} if route in self.jobs else {}
-        return {name: value for name, value in fields.items() if value} | jobs
+        host = {} if route.host is None else {"host": route.host}
+        return {name: value for name, value in fields.items() if value} | jobs | host
 
     def _methods_spec(self, route: Route) -> dict[str, Any]:
         if route in self._methods:
             return {"methods": self._methods[route]}
-        if route.path in self.protocols:
+        if (route.host, route.path) in self.protocols:
             return {}
         # If a route lists its methods, requests without a body also reach the worker, which validates them.
         first = self.workers[route][0]
@@ -293,6 +307,15 @@ def to_paths(route: str | list[str] | None, is_engine: bool = False) -> list[str
     paths = [route] if isinstance(route, str) else list(route)
     _check_paths(paths, is_engine)
     return paths
+
+
+def _normalize_host(host: str | None) -> str | None:
+    """Same as `normalize_host` in crates/types/src/spec/host.rs. `validate` checks the name later."""
+    if host is None:
+        return None
+    if not isinstance(host, str):
+        raise TypeError(f'expected a name such as "app.example.com" as host, found {host!r}')
+    return host.lower().removesuffix(".") if host.isascii() else host
 
 
 def _check_paths(paths: list[str], is_engine: bool = False) -> None:

@@ -191,22 +191,21 @@ fn supersede(model: &mut Model, older: Revision, by: Revision) {
     }
 }
 
-/// Checks that no other pipeline uses the models of `spec`, or its paths unless both routes have models.
+/// Checks that no other pipeline uses the models of `spec`, or its paths unless both routes have models. Each host
+/// has its own models and paths.
 pub fn check_routes(model: &Model, spec: &PipelineSpec) -> Result<(), Refusal> {
-    let models = spec.models();
     let others = model.rollouts.values().map(|rollout| &rollout.deployment);
     for other in others.filter(|other| other.phase.needs_replicas() && other.spec.name != spec.name) {
         let find_conflict = |taken| spec.routes.iter().find(|own| own.conflicts_with(taken));
         if let Some(route) = other.spec.routes.iter().find_map(find_conflict) {
             return Err(Refusal::RouteTaken {
-                path: route.path.clone(),
+                path: route.address().into(),
                 pipeline: other.spec.name.clone(),
             });
         }
-        let mut taken = other.spec.routes.iter().flat_map(|route| &route.models);
-        if let Some(name) = taken.find(|name| models.contains(name.as_str())) {
+        if let Some(name) = spec.shared_model(&other.spec) {
             return Err(Refusal::ModelTaken {
-                model: name.clone(),
+                model: name.into(),
                 pipeline: other.spec.name.clone(),
             });
         }
