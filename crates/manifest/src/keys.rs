@@ -43,11 +43,11 @@ pub(super) fn pipeline() -> Vec<Key> {
         ),
         Key::new("conda", file_or_lines.clone()).help(
             "System packages and the Python version, which nodes install from conda-forge: a list, or an \
-             `environment.yml` or explicit lock file, relative to `source`.",
+             `environment.yml`, `packages.txt` or explicit lock file, relative to `source`.",
         ),
         Key::new("requirements", file_or_lines).help(
-            "Python packages to install: a requirements file or `pyproject.toml`, relative to \
-             `source`, or a list of lines.",
+            "Python packages to install: a requirements file, `pyproject.toml` or `pyproject.toml[EXTRA]`, \
+             relative to `source`, or a list of lines and requirements files.",
         ),
         Key::list("stages", stage::schema())
             .help("Workers and engines of the pipeline.")
