@@ -7,6 +7,7 @@
 pub mod clock;
 pub mod doorbell;
 pub mod host;
+pub mod listeners;
 pub mod memory;
 pub mod network;
 pub mod port;

@@ -2,6 +2,7 @@
 
 mod clean_up;
 mod ejection;
+mod open_ports;
 mod service;
 mod shared_files;
 mod start;

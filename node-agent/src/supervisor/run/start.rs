@@ -81,6 +81,7 @@ impl Run<'_> {
 
     async fn use_engine(&mut self, address: String) -> Result<(), Exit> {
         let replica = self.replica;
+        self.watch_ports(&address).await;
         let is_isolated = replica.agent.config.isolation.is_some();
         let address = match Address::new(address, is_isolated.then(|| self.process.socket_dir())) {
             Ok(address) => address,
