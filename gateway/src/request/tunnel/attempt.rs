@@ -10,7 +10,7 @@ use hyper::{Request as HttpRequest, Response};
 use hyper_util::rt::TokioIo;
 use mosec_dispatch::Tunnel;
 use mosec_types::{ErrorCode, Span, SpanKind};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::activity::TunnelActivity;
@@ -56,6 +56,8 @@ pub(super) async fn until_response(
     let queued = Instant::now();
     let payload = received.body.in_memory().unwrap_or_default();
     let deadline = route.own_timeout().map(|_| received.deadline(route));
+    let busy_deadline = received.deadline(route);
+    let mut refusals = 0;
     let mut tunnels = Tunnels::new(received);
     let code = loop {
         waiting.set(Some(&payload));
@@ -80,6 +82,21 @@ pub(super) async fn until_response(
         let http = HttpRequest::from_parts(sent_head, body.restart());
         match send(tunnel, http, activity, deadline).await {
             Ok((response, connection)) => {
+                if is_refusal(route, &response) && body.can_restart() {
+                    let pause = repeat::pause_when_busy(refusals);
+                    if Instant::now() + pause < busy_deadline {
+                        // The task reads the body until it has ended.
+                        connection.abort();
+                        let _ = connection.await;
+                        if !body.can_restart() {
+                            break ErrorCode::ReplicaLost;
+                        }
+                        refusals += 1;
+                        sleep(pause).await;
+                        tunnels.start_again();
+                        continue;
+                    }
+                }
                 body.stop_keeping();
                 let spans = [
                     Span::new(SpanKind::Queue, route.last_stage, connected - queued),
@@ -108,6 +125,12 @@ pub(super) async fn until_response(
     };
     route.record_result(code, queued.elapsed());
     Err(code.into())
+}
+
+/// Returns whether an engine has responded with its `busy_status`, and so has done nothing.
+fn is_refusal(route: &Route, response: &Response<Incoming>) -> bool {
+    let busy_status = route.engine().and_then(|engine| engine.busy_status);
+    busy_status == Some(response.status().as_u16().into())
 }
 
 enum SendError {

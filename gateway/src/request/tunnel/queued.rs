@@ -42,6 +42,12 @@ impl Tunnels {
         }
     }
 
+    /// Lets [`Self::next`] queue the request again, because its engine was busy. This is no failed attempt.
+    pub(super) fn start_again(&mut self) {
+        self.request.was_queued = true;
+        self.receiver = None;
+    }
+
     /// Waits for the tunnel of the next attempt. If the revision is replaced in the meantime, updates `route`.
     pub(super) async fn next(
         &mut self,

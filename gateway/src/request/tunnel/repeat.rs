@@ -1,11 +1,24 @@
 //! Decides which requests may reach an engine twice. Pure.
 
+use std::time::Duration;
+
 use hyper::header::HeaderValue;
 use hyper::{HeaderMap, Method};
 use mosec_dispatch::{crash_check, retry};
 use mosec_types::StageSpec;
 
 use crate::http::errors::X_SHOULD_RETRY;
+
+/// Pause after the first `busy_status`. Cog needs about this long after a response to free its place.
+const FIRST_BUSY_PAUSE: Duration = Duration::from_millis(10);
+/// Longest time for which an engine is idle while a refused request pauses.
+const MAX_BUSY_PAUSE: Duration = Duration::from_millis(500);
+
+/// Returns the pause before a request that a busy engine has refused is queued again. `refusals`: its earlier ones.
+pub(super) fn pause_when_busy(refusals: u32) -> Duration {
+    let factor = 2_u32.saturating_pow(refusals);
+    FIRST_BUSY_PAUSE.saturating_mul(factor).min(MAX_BUSY_PAUSE)
+}
 
 /// Returns whether a request has the same effect if it runs twice. A proxy must not repeat others (RFC 9110, section
 /// 9.2.2).
