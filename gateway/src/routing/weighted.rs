@@ -105,7 +105,10 @@ impl PathRoutes {
                 own.saturating_sub(2) * self.weight_of(other) > 2 * (others + 1) * self.weight_of(route)
             }
         };
-        (!is_judged && is_quicker).then_some(other)
+        // A new revision that refuses each request at once always has room.
+        let counts = other.metrics.traffic.counts();
+        let only_fails = other.is_rolling && counts.errors > 0 && counts.errors >= counts.requests;
+        (!is_judged && is_quicker && !only_fails).then_some(other)
     }
 
     fn weight_of(&self, route: &Route) -> usize {

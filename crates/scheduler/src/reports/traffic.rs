@@ -24,15 +24,36 @@ pub struct Traffic {
 struct Report {
     received: Instant,
     counts: BTreeMap<Revision, Counts>,
+    /// When each revision's number of requests without an error last grew.
+    last_successes: BTreeMap<Revision, Instant>,
+}
+
+impl Report {
+    fn successes(&self, revision: Revision) -> u64 {
+        self.counts.get(&revision).map_or(0, successes)
+    }
+}
+
+fn successes(counts: &Counts) -> u64 {
+    counts.requests.saturating_sub(counts.errors)
 }
 
 impl Traffic {
     /// Records a gateway's report. `gateway` identifies one run of the process, because counts restart with
     /// each run.
     pub fn record_report(&mut self, gateway: &str, counts: BTreeMap<Revision, Counts>, now: Instant) {
+        let previous = self.gateways.get(gateway);
+        let last_success = |(&revision, counts): (&Revision, &Counts)| {
+            if successes(counts) > previous.map_or(0, |report| report.successes(revision)) {
+                return Some((revision, now));
+            }
+            Some((revision, *previous?.last_successes.get(&revision)?))
+        };
+        let last_successes = counts.iter().filter_map(last_success).collect();
         let report = Report {
             received: now,
             counts,
+            last_successes,
         };
         self.gateways.insert(gateway.to_owned(), report);
         gateways::remove_oldest(&mut self.gateways, |report| report.received);
@@ -67,6 +88,14 @@ impl Traffic {
             slow: all.slow.saturating_sub(before.slow),
             abandoned: all.abandoned.saturating_sub(before.abandoned),
         })
+    }
+
+    /// Returns when a gateway last reported a request of this revision without an error.
+    pub(crate) fn last_success(&self, revision: Revision) -> Option<Instant> {
+        let reports = self.gateways.values();
+        reports
+            .filter_map(|report| report.last_successes.get(&revision).copied())
+            .max()
     }
 
     /// Returns the request counts of a revision, summed over all gateways.

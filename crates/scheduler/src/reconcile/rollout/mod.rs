@@ -5,11 +5,12 @@
 //! removes the same number of replicas from the serving revision. If there is no capacity for both, the
 //! serving revision loses replicas first. It keeps at least one replica of each stage until the new revision
 //! replaces it, unless the rollout is in place. In each step and between them, the [`share`] of the requests
-//! follows the ready replicas of both revisions.
+//! follows the ready replicas of both revisions. An update of an engine begins with a [`trial`].
 
 mod capacity;
 mod share;
 pub(crate) mod step;
+mod trial;
 
 use std::collections::BTreeMap;
 use std::time::Instant;

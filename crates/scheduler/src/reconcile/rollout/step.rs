@@ -46,6 +46,8 @@ pub enum WaitReason {
     Thresholds { wanted: u32 },
     /// The canary needs more requests before it can be promoted automatically.
     Requests { found: u64, wanted: u32 },
+    /// An engine is on trial, and this many of its requests have failed.
+    FirstSuccess { errors: u64 },
 }
 
 impl fmt::Display for WaitReason {
@@ -75,6 +77,8 @@ impl fmt::Display for WaitReason {
             Self::Requests { found, wanted } => {
                 write!(f, "requests before automatic promotion: {found} of {wanted}")
             }
+            Self::FirstSuccess { errors: 0 } => f.write_str("a first successful request"),
+            Self::FirstSuccess { errors } => write!(f, "a first successful request: {errors} have failed"),
         }
     }
 }
@@ -129,6 +133,9 @@ impl Update<'_> {
 
     /// Corrects the weight between two steps, after a replica of either revision has become ready or was lost.
     fn follow_replicas(&self) -> Option<Command> {
+        if self.failing_trial().is_some() {
+            return None;
+        }
         let deployment = self.deployment();
         let step = self.balanced(Step {
             phase: deployment.phase.clone(),
@@ -194,7 +201,7 @@ impl Update<'_> {
         })
     }
 
-    fn time_since(&self, since: Instant) -> Duration {
+    pub(super) fn time_since(&self, since: Instant) -> Duration {
         self.view.now.saturating_duration_since(since)
     }
 
@@ -271,6 +278,9 @@ impl Update<'_> {
         }
         if !self.rollout.promoted {
             return self.canary_step(serving).or_else(|| self.grow_canary(serving));
+        }
+        if let Some(trial) = self.trial() {
+            return self.trial_step(trial, serving);
         }
         let deployment = self.deployment();
         let goal = self.rollout.goal();
@@ -393,6 +403,9 @@ impl Update<'_> {
                 healthy_for,
                 required,
             });
+        }
+        if let Some(trial) = self.trial() {
+            return Some(WaitReason::FirstSuccess { errors: trial.errors });
         }
         canary?;
         let found = self.traffic.counts(self.deployment().revision).requests;

@@ -1,6 +1,7 @@
 //! Tests of placements and rollout steps.
 
 mod full_gpus;
+mod trial;
 mod weights;
 
 use std::time::Duration;
