@@ -5,7 +5,7 @@ part.requests := test-python test-python-slow test-calls test-generation
 part.jobs := test-jobs
 part.cluster := test-cluster test-timing test-links
 
-part.hosts := test-hosts test-observability
+part.hosts := test-hosts test-observability test-containers
 part.portable := test-portable check-macos
 part.builds := test-install test-loom test-releases
 part.examples := test-examples test-web test-recipes

@@ -24,7 +24,7 @@ LINUX_ONLY := $(addprefix --skip ,$(shell awk '/^[a-z0-9_:]+  / { print $$1 }' t
 SKIP_LINUX_ONLY = $(if $(filter Darwin 1,$(shell uname) $(MOSEC_TEST_PORTABLE)),$(LINUX_ONLY))
 
 test-slow: test-docs test-cluster test-timing test-examples test-compat test-generation test-hosts test-releases test-behavior test-portable
-test-slow: test-links test-recipes test-web test-calls test-jobs test-python-slow test-clients test-models test-loom test-install test-observability ## run the suites that `make test` omits, except Compose and Kubernetes
+test-slow: test-links test-recipes test-web test-calls test-jobs test-python-slow test-clients test-models test-loom test-install test-observability ## run the suites that `make test` omits, except containers, Compose and Kubernetes
 
 test-python: wheel-dev $(if $(FULL),target/plasma-venv/.wheel-dev) ## test the Python package
 	$(BIN)/stubtest mosec._native
@@ -151,6 +151,9 @@ screenshots: wheel-dev $(MODELS)/.wheel-dev ## take the screenshots in docs/img,
 test-loom: ## model-check the shared-memory ring
 	RUSTFLAGS="--cfg loom" $(CARGO) test -p mosec-shm-ring --lib --release --target-dir target/loom \
 	  --config profile.release.package.mosec-types.opt-level=0 -- $(SKIP_LONG) loom
+
+test-containers: wheel-dev ## test container images as engines (needs root, and what .ci/docker installs)
+	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/environments/containers
 
 test-compose: image-files target/compose-env/.installed ## test the cluster of docker-compose.yml (needs Docker and the base images)
 	$(BIN)/$(PYTEST) tests/environments/compose
