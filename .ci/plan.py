@@ -74,6 +74,7 @@ STEPS = [
     # Each of these runs dozens of processes, whose timeouts leave no room for another suite. Compose takes port 8000.
     Step("test-compose", ".ci/docker && make test-compose", ("test",), share=100),
     Step("test-compose-short", ".ci/docker --short && make test-compose-short", ("test", "install-docker"), share=100),
+    Step("test-containers", ".ci/docker --short && make test-containers", ("test", "install-docker"), share=100),
     suite("test-compat", share=100),
     suite("test-python-slow", share=100),
     suite("test-cluster", share=100),

@@ -34,7 +34,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [check, check-advisories, check-macos, test, test-slow, test-compose]
+        target: [check, check-advisories, check-macos, test, test-slow, test-containers, test-compose]
         part: [""]
     steps: &test-steps
       - uses: actions/checkout@v6
@@ -47,7 +47,7 @@ jobs:
       - name: Install the programs that tests use
         run: |
           sudo env "PATH=$PATH" .ci/packages
-          sudo apt-get install --yes --no-install-recommends docker-compose python3-setuptools
+          sudo apt-get install --yes --no-install-recommends docker-compose python3-setuptools busybox-static podman catatonit
       - name: Start Kubernetes
         if: matrix.part == 'kubernetes'
         run: |
