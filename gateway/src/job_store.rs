@@ -145,15 +145,43 @@ fn describe_script(pipeline: &PipelineSpec) -> String {
 /// Returns the parts of a script that select its models. Store only a hash, because arguments may be secret.
 fn models_of(pipeline: &PipelineSpec) -> Value {
     let stages = pipeline.stages.iter().map(|stage| {
-        (
-            &stage.class,
-            &stage.args,
-            stage.engine.as_ref().map(|it| &it.command),
-        )
+        let command = stage.engine.as_ref().map(|it| &it.command);
+        // Existing stores have the hashes of the shorter form. A tag that has moved is still the same service.
+        match stage.image() {
+            Some(image) => json!([stage.class, stage.args, command, image.name]),
+            None => json!([stage.class, stage.args, command]),
+        }
     });
     json!(Vec::from_iter(stages))
 }
 
 fn short_hash(value: &Value) -> String {
     hex::encode(&digest(&SHA256, value.to_string().as_bytes()).as_ref()[..8])
+}
+
+#[cfg(test)]
+mod tests {
+    use mosec_types::StageSpec;
+    use mosec_types::spec::{EngineSpec, ImageSpec};
+
+    use super::*;
+
+    #[test]
+    fn only_scripts_with_images_have_them_in_their_hash() {
+        let models = |image: Option<&str>| {
+            let engine = EngineSpec {
+                image: image.map(ImageSpec::new),
+                ..EngineSpec::new("serve".to_owned())
+            };
+            let stages = vec![StageSpec::with_engine("a", engine)];
+            models_of(&PipelineSpec::new(
+                "p".parse().unwrap(),
+                Default::default(),
+                stages,
+            ))
+            .to_string()
+        };
+        assert_eq!(models(None), r#"[["",null,"serve"]]"#);
+        assert_ne!(models(Some("a")), models(Some("b")));
+    }
 }

@@ -14,9 +14,11 @@ use mosec_types::{PipelineSpec, Revision};
 use serde::Serialize;
 
 use crate::connect::{Cluster, Connection, connect};
+use crate::deploy::images::has_only_images;
 use crate::deploy::load::SpecOptions;
 use crate::deploy::lost_jobs::{self, Next};
 use crate::deploy::{bundle, difference, identical_revision, prepare, print_warnings, routes};
+use crate::report::images::ImageReport;
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
@@ -47,6 +49,8 @@ struct Report {
     /// One line for each key that differs from the serving revision.
     changes: Vec<String>,
     models: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    images: Vec<ImageReport>,
     replicas: Vec<ReplicaReport>,
     notes: Vec<String>,
     /// Warnings of the leader about the effects of the deployment.
@@ -67,7 +71,7 @@ pub(crate) async fn run(args: Args) -> Result {
     let cluster = connect(&args.connection)?;
     // The code is not uploaded. The id of its bundle shows whether it has changed.
     let (spec, packed, _) = prepare(&cluster, args.file.path(), &args.spec).await?;
-    let is_comparable = packed.is_some();
+    let is_comparable = packed.is_some() || has_only_images(&spec);
     let mut plan = cluster
         .client
         .plan(&spec)
@@ -170,6 +174,7 @@ impl Report {
             serving,
             changes,
             models: spec.models().into_iter().map(Into::into).collect(),
+            images: ImageReport::list(spec),
             replicas: placements.iter().map(replica).collect(),
             notes: plan.notes,
             warnings: plan.warnings,
@@ -192,6 +197,9 @@ fn render(report: &Report) -> String {
     };
     if !report.models.is_empty() {
         text += &format!("models: {}\n", report.models.join(", "));
+    }
+    for image in &report.images {
+        text += &format!("image of {}\n", image.line());
     }
     let mut table = new_table(&["STAGE", "REPLICA", "NODE", "GPUS"]);
     for replica in &report.replicas {

@@ -120,7 +120,7 @@ fn apply_file(spec: &mut PipelineSpec, name: &str) -> Result<Vec<String>, String
         for stage in spec
             .stages
             .iter_mut()
-            .filter(|it| !it.secrets.contains_key(&variable))
+            .filter(|it| it.image().is_none() && !it.secrets.contains_key(&variable))
         {
             stage.env.resize_with(stage.replicas as usize, Default::default);
             for env in &mut stage.env {

@@ -55,7 +55,7 @@ fn to_manifest_keys(spec: &PipelineSpec) -> serde_json::Result<Value> {
     let names = |stages: &[StageIndex]| Value::from_iter(stages.iter().map(name));
     for (fields, stage) in objects_in(&mut value, "stages").zip(&spec.stages) {
         // The remaining fields without a setting, such as `mime`, are compared too.
-        for field in ["needs", "module", "class"] {
+        for field in ["needs", "module", "class", "engine"] {
             fields.remove(field);
         }
         for (key, shown) in setting::values(&table::ALL, stage) {
@@ -65,7 +65,7 @@ fn to_manifest_keys(spec: &PipelineSpec) -> serde_json::Result<Value> {
         let calls = stage.calls.iter().map(|(handle, callee)| (handle, name(callee)));
         fields.insert("calls".into(), calls.collect());
         fields.insert("args".into(), args_as_texts(stage));
-        let secrets = stage.secrets.iter();
+        let secrets = stage.secret_variables();
         let secrets = secrets.map(|(variable, used)| (variable, used.to_string()));
         fields.insert("secrets".into(), secrets.collect());
         fields.insert("model_files".into(), model_files_by_name(stage));
@@ -259,8 +259,9 @@ fn format_value(path: &str, value: &Value) -> String {
         }
         other => other.to_string(),
     });
-    // Commands and names of models are long, and often differ only at their end.
-    if path.ends_with(".engine") || is_argument || is_order(path) || text.chars().count() <= MAX_VALUE_CHARS {
+    // Commands and names of images and models are long, and often differ only at their end.
+    let is_program = path.ends_with(".engine") || path.ends_with(".image");
+    if is_program || is_argument || is_order(path) || text.chars().count() <= MAX_VALUE_CHARS {
         return text;
     }
     text.chars()

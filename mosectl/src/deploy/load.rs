@@ -15,7 +15,7 @@ use super::interpreter::{has_mosec, is_installed};
 use super::routes::RouteChange;
 use super::script::{self, FlagDefaults, InspectedScript, InspectedWorker, MissingPackages};
 use super::starter::Starter;
-use super::{bundle, conda, requirements};
+use super::{bundle, conda, images, requirements};
 
 /// Options for creating a pipeline from a file.
 #[derive(Debug, clap::Args)]
@@ -68,8 +68,12 @@ pub(crate) struct SpecOptions {
 }
 
 impl SpecOptions {
-    /// Packs the code of `spec` without `models`, unless `--no-bundle` is set.
+    /// Packs the code of `spec` without `models`, unless `--no-bundle` is set or no stage uses it.
     pub(super) fn pack(&self, spec: &mut PipelineSpec, models: &BTreeSet<PathBuf>) -> Result<Option<Packed>> {
+        if images::has_only_images(spec) {
+            images::ignore_source(spec);
+            return Ok(None);
+        }
         if self.no_bundle {
             return Ok(None);
         }
@@ -84,6 +88,10 @@ impl SpecOptions {
         file: Option<&str>,
         python: &str,
     ) -> Result<(), (&'static str, String)> {
+        if images::has_only_images(spec) {
+            images::ignore_packages(spec, file.is_some() || self.requirements.is_some());
+            return Ok(());
+        }
         let of_conda = &conda::resolve(spec).map_err(|problem| ("conda", problem))?;
         if let Some(lock) = spec
             .source

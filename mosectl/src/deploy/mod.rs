@@ -5,10 +5,12 @@
 
 pub(crate) mod bundle;
 mod conda;
+mod container_arguments;
 pub(crate) mod difference;
 pub(crate) mod features;
 pub(crate) mod follow;
 pub(crate) mod gateways;
+pub(crate) mod images;
 mod interpreter;
 pub(crate) mod load;
 mod local_names;
@@ -59,6 +61,7 @@ pub(crate) async fn prepare(
     let python = Some(options.local_python(&spec))
         .filter(|python| !python.starts_with('/') || Path::new(python).exists());
     let python = python.unwrap_or_else(load::default_python);
+    images::pin(&mut spec, &python).await?;
     model_files::pin(&mut spec, &python).await?;
     let (found, source) = (weights::Found::new(&spec)?, spec.source.dir.clone());
     let packed = options.pack(&mut spec, &found.in_source)?;

@@ -3,7 +3,10 @@
 use mosec_types::PipelineSpec;
 use mosec_types::text::invisible;
 
-/// Returns a warning for each name with an invisible character, and for each command that needs a shell.
+use super::container_arguments;
+
+/// Returns a warning for each name with an invisible character, and for each command that needs a shell or is
+/// meant for a container runtime.
 pub(super) fn warnings(spec: &PipelineSpec) -> Vec<String> {
     let mut found = Vec::new();
     let mut names = Vec::new();
@@ -22,8 +25,15 @@ pub(super) fn warnings(spec: &PipelineSpec) -> Vec<String> {
         names.extend(stage.spread.iter().map(|rule| (at("spread"), &rule.by)));
         if let Some(engine) = &stage.engine {
             names.push((at("health"), &engine.health));
+            let problems = [
+                container_arguments::problem(engine),
+                command_problem(&engine.command, engine.image.is_some()),
+            ];
             found.extend(
-                command_problem(&engine.command).map(|problem| format!("{}: {problem}", at("engine"))),
+                problems
+                    .iter()
+                    .flatten()
+                    .map(|problem| format!("{}: {problem}", at("engine"))),
             );
         }
     }
@@ -45,7 +55,7 @@ pub(super) fn warnings(spec: &PipelineSpec) -> Vec<String> {
 }
 
 /// Leaves out the command, which may contain a key.
-fn command_problem(command: &str) -> Option<String> {
+fn command_problem(command: &str, has_image: bool) -> Option<String> {
     let bare = without_quoted_text(command);
     let unusual = |c: &char| !c.is_ascii() && (c.is_whitespace() || "–—“”‘’".contains(*c));
     if let Some(c) = invisible::find(&bare).or_else(|| bare.chars().find(unusual)) {
@@ -72,9 +82,12 @@ fn command_problem(command: &str) -> Option<String> {
             .find(|start| word.starts_with(start));
         start.or(word.contains('$').then_some("$"))
     })?;
+    let fix = match has_image {
+        true => "let the entry point of the image be a script",
+        false => "start a script, as in `sh start.sh {port}`",
+    };
     Some(format!(
-        "the command runs without a shell, so the program gets `{syntax}` as text: put it \
-         in quotes, or start a script, as in `sh start.sh {{port}}`"
+        "the command runs without a shell, so the program gets `{syntax}` as text: put it in quotes, or {fix}"
     ))
 }
 
@@ -121,7 +134,7 @@ mod tests {
             ("serve\u{a0}--a", "U+00A0"),
         ] {
             assert!(
-                command_problem(command).expect(command).contains(part),
+                command_problem(command, false).expect(command).contains(part),
                 "{command}"
             );
         }
@@ -130,7 +143,7 @@ mod tests {
             r#"a "b \" | c" my\ file \$1 x#y"#,
             "a\n  --b\n",
         ] {
-            assert_eq!(command_problem(command), None);
+            assert_eq!(command_problem(command, false), None);
         }
     }
 

@@ -5,6 +5,8 @@ use mosec_cli::format::{dash, format_time, new_table, summarize_error};
 use mosec_cli::terminal::sanitize;
 use serde::Serialize;
 
+use super::images::{self, ImageReport};
+
 /// Deployment of a pipeline. Scripts parse this as JSON, so do not remove or rename fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct DeploymentReport {
@@ -22,6 +24,8 @@ pub(crate) struct DeploymentReport {
     pub(crate) by: Option<String>,
     /// Time in UTC, in RFC 3339 format.
     pub(crate) at: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) images: Vec<ImageReport>,
 }
 
 impl From<proto::RevisionRecord> for DeploymentReport {
@@ -35,11 +39,12 @@ impl From<proto::RevisionRecord> for DeploymentReport {
             rollback_of: record.rollback_of,
             by: non_empty(record.by),
             at: format_time(record.at_unix_ms),
+            images: record.images.into_iter().map(Into::into).collect(),
         }
     }
 }
 
-/// Formats the records as a table, the newest last.
+/// Formats the records as a table, the newest last. A second table has their images.
 pub(crate) fn render(records: &[DeploymentReport]) -> String {
     let mut table = new_table(&["REVISION", "OUTCOME", "DEPLOYED", "BY", "ROLLBACK OF", "REASON"]);
     for record in records {
@@ -56,7 +61,13 @@ pub(crate) fn render(records: &[DeploymentReport]) -> String {
             record.reason.as_deref().map_or_else(dash, summarize_error),
         ]);
     }
-    format!("{}\n", table.trim_fmt())
+    let mut text = format!("{}\n", table.trim_fmt());
+    let revisions = records.iter().map(|it| ([it.revision.to_string()], &*it.images));
+    let images = images::table(["REVISION"], revisions);
+    if !images.is_empty() {
+        text += &format!("\n{}\n", images.trim_fmt());
+    }
+    text
 }
 
 #[cfg(test)]
@@ -73,6 +84,7 @@ mod tests {
             outcome: "replaced".into(),
             replaced_by: Some(12),
             reason: String::new(),
+            images: Vec::new(),
         };
         let unknown = proto::RevisionRecord {
             revision: 12,

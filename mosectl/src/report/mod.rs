@@ -5,6 +5,7 @@ pub(crate) mod describe;
 pub(crate) mod former_history;
 pub(crate) mod history;
 pub(crate) mod identities;
+pub(crate) mod images;
 pub(crate) mod jobs;
 pub(crate) mod keys;
 pub(crate) mod logs;

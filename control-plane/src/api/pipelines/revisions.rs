@@ -190,5 +190,6 @@ fn to_message(record: &RevisionRecord) -> proto::RevisionRecord {
         outcome: record.outcome.name().into(),
         replaced_by,
         reason,
+        images: proto::StageImage::list(&record.spec),
     }
 }

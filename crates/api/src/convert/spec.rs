@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use mosec_types::feature::Feature;
 use mosec_types::spec::{
-    Batching, Delivery, EngineRules, EngineSpec, ImageSpec, JobSpec, ModelFiles, Protocol, PythonSource,
-    SecretUse, Spread,
+    Batching, Delivery, EngineRules, EngineSpec, IMAGE_SECRET, ImageSpec, JobSpec, ModelFiles, Protocol,
+    PythonSource, SecretUse, Spread,
 };
 use mosec_types::units::to_millis;
 use mosec_types::{KeyPolicy, PipelineSpec, RouteSpec, StageSpec};
@@ -393,6 +393,20 @@ impl From<proto::ImageSpec> for ImageSpec {
             local_id: message.local_id,
             port: message.port,
         }
+    }
+}
+
+impl proto::StageImage {
+    /// Describes the stages that have an image.
+    pub fn list(spec: &PipelineSpec) -> Vec<Self> {
+        let describe = |stage: &StageSpec| {
+            Some(Self {
+                stage: stage.name.clone(),
+                image: stage.image()?.to_string(),
+                secret: stage.secrets.get(IMAGE_SECRET).map(|used| used.name.to_string()),
+            })
+        };
+        spec.stages.iter().filter_map(describe).collect()
     }
 }
 

@@ -8,4 +8,7 @@
 
 `selection` applies the patterns, `transfer` downloads and verifies one file, and `snapshot` arranges the files as
 `huggingface_hub` expects. All of them raise `errors`, some of which lead to `retries`.
+
+`registry` is a second program, with which `mosectl` pins images (ADR 107). Its `registry_client` has the same
+`connections`, and `registry_login` finds its credentials.
 """

@@ -52,7 +52,7 @@ pub fn mask_of_this_worker(uses: &BTreeMap<String, SecretUse>) -> Mask {
 }
 
 /// Returns the variable that is named after a secret, such as `MOSEC_SECRET_HUB_TOKEN` for `hub-token`.
-fn own_variable(name: &SecretName) -> String {
+pub fn own_variable(name: &SecretName) -> String {
     format!("MOSEC_SECRET_{}", name.as_str().to_uppercase().replace('-', "_"))
 }
 

@@ -15,7 +15,7 @@ mod saved;
 mod stage;
 mod store;
 
-pub use self::environment::mask_of_this_worker;
+pub use self::environment::{mask_of_this_worker, own_variable};
 pub use self::files::{FilesRoot, runtime_dir};
 pub use self::mask::Mask;
 pub use self::saved::NodeKey;

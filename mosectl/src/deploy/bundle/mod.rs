@@ -15,6 +15,7 @@ use mosec_manifest::Manifest;
 use mosec_types::PipelineSpec;
 use serde_json::json;
 
+use super::images::has_only_images;
 use super::weights::Found;
 use crate::connect::Cluster;
 
@@ -71,7 +72,10 @@ pub(crate) fn pack(spec: &mut PipelineSpec, models: &BTreeSet<PathBuf>, max_byte
 /// Prints the files that a deployment would upload, even if they would be too large.
 pub(crate) fn list_files(spec: &PipelineSpec, output: Output) -> Result {
     let (dir, models) = (Path::new(&spec.source.dir), Found::new(spec)?);
-    let selection = select(dir, &models.in_source)?;
+    let selection = match has_only_images(spec) {
+        true => Selection::default(),
+        false => select(dir, &models.in_source)?,
+    };
     let files: Vec<_> = selection.files().map(|path| path.display().to_string()).collect();
     let lines: String = files.iter().map(|path| format!("{path}\n")).collect();
     output.print(&json!({ "files": files }), &sanitize(&lines))?;

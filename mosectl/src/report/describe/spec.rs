@@ -8,10 +8,11 @@ use mosec_cli::format::{dash, format_size, new_table};
 use mosec_cli::terminal::sanitize;
 use mosec_manifest::stage::setting::Shown;
 use mosec_manifest::stage::{setting, table};
-use mosec_types::spec::{Batching, DEFAULT_JOB_KEEP, Delivery, JobSpec, Spread};
+use mosec_types::spec::{Batching, DEFAULT_JOB_KEEP, Delivery, IMAGE_SECRET, JobSpec, Spread};
 use mosec_types::{PipelineSpec, StageSpec};
 use serde_json::Value;
 
+use crate::report::images::ImageReport;
 use crate::report::status::StageReport;
 
 /// Returns false for the environment variables that `mosectl deploy` adds for its own purposes.
@@ -28,6 +29,10 @@ pub(super) fn without_secrets(spec: &PipelineSpec) -> Option<Value> {
             && let Ok(object) = serde_json::from_str(args.as_str()?)
         {
             *args = object;
+        }
+        let secrets = stage.get_mut("secrets").and_then(Value::as_object_mut);
+        if let Some(used) = secrets.and_then(|secrets| secrets.remove(IMAGE_SECRET)) {
+            stage["image_secret"] = used["name"].clone();
         }
         for variables in stage.get_mut("env")?.as_array_mut()? {
             let names = variables
@@ -50,7 +55,9 @@ pub(super) fn without_secrets(spec: &PipelineSpec) -> Option<Value> {
 pub(super) fn format_settings(spec: &PipelineSpec) -> String {
     let mut text = String::new();
     let source = &spec.source;
+    let images = ImageReport::list(spec);
     let code = match &source.bundle {
+        _ if images.len() == spec.stages.len() => "only images".to_owned(),
         Some(bundle) => format!("bundle {}", bundle.short()),
         None => format!("directory {}", source.dir),
     };
@@ -69,6 +76,9 @@ pub(super) fn format_settings(spec: &PipelineSpec) -> String {
         .flatten()
         .collect::<String>();
     let _ = writeln!(text, "code      {}", sanitize(&(code + &more)));
+    for image in &images {
+        let _ = writeln!(text, "image     {}", image.line());
+    }
     for route in &spec.routes {
         let stages = route.stages.iter().map(|&index| {
             let stage = spec.stage(index);
@@ -202,7 +212,10 @@ pub(super) fn stage_table(spec: &PipelineSpec, scaled: &[StageReport]) -> comfy_
         table.add_row([
             stage.name.clone(),
             sanitize(&match &stage.engine {
-                Some(engine) => engine.command.clone(),
+                Some(engine) => match &engine.image {
+                    Some(image) => format!("{} {}", image.name, engine.command).trim_end().to_owned(),
+                    None => engine.command.clone(),
+                },
                 None => format!("{}:{}", stage.module, stage.class),
             }),
             match goal == deployed {
@@ -267,6 +280,12 @@ fn format_needs(spec: &PipelineSpec, stage: &StageSpec) -> String {
         parts.push(format!("anti_affinity={}", others.join(",")));
     }
     parts.extend(list(table::limits()));
+    parts.extend(
+        stage
+            .image()
+            .and_then(|image| image.port)
+            .map(|port| format!("port={port}")),
+    );
     if parts.is_empty() {
         dash()
     } else {
@@ -281,7 +300,11 @@ fn variable_names(stage: &StageSpec) -> String {
         .into_iter()
         .filter(|name| is_user_variable(name))
         .cloned()
-        .chain(stage.secrets.iter().map(|(name, used)| format!("{name}={used}")))
+        .chain(
+            stage
+                .secret_variables()
+                .map(|(name, used)| format!("{name}={used}")),
+        )
         .collect();
     if names.is_empty() {
         dash()

@@ -36,6 +36,7 @@ use self::start::StartReport;
 use self::templates::TemplateReport;
 use super::Watchable;
 use super::former_history::{self, FormerHistoryReport};
+use super::images::ImageReport;
 
 /// State of a replica that its node has not reported yet, although the node is up.
 const PLACED: &str = "placed";
@@ -196,6 +197,8 @@ pub struct RevisionReport {
     pub routes: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) models: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) images: Vec<ImageReport>,
     pub(crate) stages: Vec<StageReport>,
     pub(crate) replicas: Vec<ReplicaReport>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -747,6 +750,7 @@ fn revision_report(
         },
         routes: addresses.filter(|it| seen.insert(it.clone())).collect(),
         models: spec.models().into_iter().map(Into::into).collect(),
+        images: ImageReport::list(spec),
         stages: deployment.stages().map(stage).collect(),
         weight: deployment.weight,
         activity: (may_stop || !deployment.activity.is_active()).then_some(deployment.activity),

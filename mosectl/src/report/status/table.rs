@@ -15,8 +15,8 @@ use super::load_table::append_load;
 use super::templates::template_table;
 use super::warnings::append_warnings;
 use super::{Report, RevisionReport, balance, scaling};
-use crate::report::former_history;
 use crate::report::status::node_list::{append_node_problems, describe_health};
+use crate::report::{former_history, images};
 
 /// Formats the whole report.
 pub(crate) fn render(report: &Report) -> String {
@@ -32,6 +32,7 @@ pub(crate) fn render(report: &Report) -> String {
     former_history::append_explanation(&mut text, report.history.as_deref(), &report.former);
     append_section(&mut text, pipeline_table(report), "no pipelines");
     append_section(&mut text, scaling::status_table(&report.pipelines), "");
+    append_section(&mut text, image_table(&report.pipelines), "");
     append_section(&mut text, replica_table(&report.pipelines), "");
     append_section(&mut text, template_table(&report.pipelines), "");
     append_section(&mut text, node_table(report), "no nodes");
@@ -57,6 +58,12 @@ pub(crate) fn render(report: &Report) -> String {
         append_details(&mut text, revision);
     }
     text
+}
+
+fn image_table(revisions: &[RevisionReport]) -> Table {
+    let revisions = failed_last(revisions).into_iter();
+    let rows = revisions.map(|it| ([it.name.clone(), it.revision.to_string()], &*it.images));
+    images::table(["PIPELINE", "REVISION"], rows)
 }
 
 /// Lists the stopping workers, because a job, a session or a WebSocket may keep one for long.
