@@ -46,8 +46,8 @@ pub enum WaitReason {
     Thresholds { wanted: u32 },
     /// The canary needs more requests before it can be promoted automatically.
     Requests { found: u64, wanted: u32 },
-    /// An engine is on trial, and this many of its requests have failed.
-    FirstSuccess { errors: u64 },
+    /// An engine is on trial, and none of its requests has succeeded.
+    FirstSuccess { has_errors: bool },
 }
 
 impl fmt::Display for WaitReason {
@@ -77,8 +77,10 @@ impl fmt::Display for WaitReason {
             Self::Requests { found, wanted } => {
                 write!(f, "requests before automatic promotion: {found} of {wanted}")
             }
-            Self::FirstSuccess { errors: 0 } => f.write_str("a first successful request"),
-            Self::FirstSuccess { errors } => write!(f, "a first successful request: {errors} have failed"),
+            Self::FirstSuccess { has_errors: false } => f.write_str("a first successful request"),
+            Self::FirstSuccess { has_errors: true } => {
+                f.write_str("a first successful request: all have failed so far")
+            }
         }
     }
 }
@@ -405,7 +407,9 @@ impl Update<'_> {
             });
         }
         if let Some(trial) = self.trial() {
-            return Some(WaitReason::FirstSuccess { errors: trial.errors });
+            return Some(WaitReason::FirstSuccess {
+                has_errors: trial.errors > 0,
+            });
         }
         canary?;
         let found = self.traffic.counts(self.deployment().revision).requests;

@@ -47,7 +47,7 @@ fn the_weight_falls_until_a_request_succeeds() {
     assert_eq!(summary, "2 serving 95% 2 | 5 rolling 5% 2");
     assert_eq!(
         cluster.wait_reason(5),
-        Some(WaitReason::FirstSuccess { errors: 4 })
+        Some(WaitReason::FirstSuccess { has_errors: true })
     );
     let summary = report(&mut cluster, 30 * SECOND, [900, 0], [0, 50]);
     assert_eq!(summary, "2 serving 99% 2 | 5 rolling 1% 2");
