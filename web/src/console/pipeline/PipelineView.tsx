@@ -21,6 +21,13 @@ import { StageGraph } from "./StageGraph";
 import { TimeBars } from "./TimeBars";
 import "./pipeline.css";
 
+/** If the route has a host before its path, only the playground of this host shows it. */
+function playgroundUrl(gateway: string, route: string): string {
+  const host = route.slice(0, Math.max(route.indexOf("/"), 0));
+  const origin = host ? gateway.replace(/\/\/(\[.*\]|[^:/]*)/, `//${host}`) : gateway;
+  return `${origin}/openapi/playground/#${route.slice(host.length)}`;
+}
+
 export function PipelineView({ name, showsHistory }: { name: string; showsHistory: boolean }) {
   const { overview, session } = useCluster();
   const path = pipelinePath(name);
@@ -55,7 +62,7 @@ export function PipelineView({ name, showsHistory }: { name: string; showsHistor
             {session.gateway && (
               <a
                 className="button"
-                href={`${session.gateway}/openapi/playground/#${row?.routes[0] ?? ""}`}
+                href={playgroundUrl(session.gateway, row?.routes[0] ?? "")}
                 target="_blank"
                 rel="noreferrer"
               >
