@@ -63,6 +63,7 @@ export interface Revision {
   activity_reason?: string;
   weight: number;
   reason: string | null;
+  images?: { stage: string; image: string; image_secret: string | null }[];
   stages: Stage[];
   replicas: Replica[];
   unplaced: string[];

@@ -48,6 +48,12 @@ export function StageGraph({ spec, revision }: { spec: Spec; revision: Revision 
         </div>
       </div>
       <Routes spec={spec} />
+      {revision.images?.map(({ stage, image, image_secret }) => (
+        <p key={stage} className="muted small" style={{ overflowWrap: "anywhere" }}>
+          Image of {stage}: <span className="mono">{image}</span>
+          {image_secret && `, with the secret ${image_secret}`}
+        </p>
+      ))}
       {revision.stages
         .filter(({ load }) => load?.late || load?.expired)
         .map(({ name, load }) => (
