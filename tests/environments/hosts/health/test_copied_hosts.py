@@ -51,7 +51,7 @@ def test_a_copy_that_reaches_a_new_leader_first_does_not_get_the_node() -> None:
             copy = cluster.start_agent(2, copy_identity(cluster, "agent-1"), "--data-dir=copy")
             cluster.wait_until(lambda: fetch(f"{cluster.agent_url(2)}/metrics"), "the copy", ignore=(OSError,))
             member = cluster.start_member()
-            member.wait_for_log("waiting for the lease of an earlier run")
+            member.wait_for_log("waiting for the lease of an earlier run of the agent")
         finally:
             original.process.send_signal(signal.SIGCONT)
         assert "another agent runs as node agent-1" in copy.result(2)
