@@ -9,6 +9,7 @@ use mosec_api::PeerExchange;
 use mosec_dispatch::Registry;
 use mosec_link::transport::Arenas;
 use mosec_provision::code::CodeStore;
+use mosec_provision::containers::Containers;
 use mosec_provision::model_files::ModelStore;
 use mosec_provision::secrets::SecretStore;
 use mosec_shm_ring::{Arena, ArenaStats, SegmentError};
@@ -55,6 +56,8 @@ pub struct Agent {
     pub(crate) usage_metrics: Arc<UsageMetrics>,
     /// Prepares code bundles. If `None`, the agent only runs code from directories of this host.
     pub(crate) code: Option<CodeStore>,
+    /// If `None`, stages with an image cannot start.
+    pub(crate) containers: Option<Arc<Containers>>,
     /// If `None`, workers download their models themselves.
     pub(crate) models: Option<Arc<ModelStore>>,
     /// If `None`, stages with secrets cannot start.
@@ -94,6 +97,7 @@ impl Agent {
             stopping_gpus: watch::Sender::default(),
             templates: watch::Sender::default(),
             idle_cpus: watch::Sender::default(),
+            containers: config.container_runtime.map(Containers::temporary),
             config: Arc::new(config),
             arena,
             registry,

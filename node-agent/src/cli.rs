@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Parser;
 use mosec_api::{IdentitySource, JoinTarget, load_or_join, parse_address};
+use mosec_provision::containers::Runtime;
 use mosec_provision::inherited_env::{InheritedEnv, parse_pattern};
 use mosec_provision::isolation::{Isolation, Mode};
 use mosec_provision::model_files::parse_s3_prefix;
@@ -90,6 +91,10 @@ struct Args {
     /// File or directory that isolated pipelines must not read, in addition to those of this agent. Can be repeated.
     #[arg(long, env = "MOSEC_WORKER_HIDE", value_name = "PATH", value_delimiter = ',')]
     worker_hide: Vec<PathBuf>,
+    /// Run the stages with an image in containers. The agent's user needs access to this runtime, which for Docker
+    /// equals access to root. By default, this node gets no such stages.
+    #[arg(long, env = "MOSEC_CONTAINERS", value_name = "RUNTIME", ignore_case = true)]
+    containers: Option<Runtime>,
     /// Time that a `forward` call may exceed the timeout of its stage before its worker is replaced, such as
     /// 10s or 2m.
     #[arg(long, env = "MOSEC_FORWARD_GRACE", default_value = "10s", value_parser = parse_duration)]
@@ -191,9 +196,38 @@ fn isolation_settings(args: &Args) -> anyhow::Result<Option<isolation::Settings>
     }))
 }
 
+/// Checks `--containers`, and hides the runtime from isolated workers. Returns false if they can still reach it.
+async fn check_containers(
+    runtime: Runtime,
+    isolation: Option<&mut isolation::Settings>,
+) -> anyhow::Result<bool> {
+    let name = runtime.name();
+    anyhow::ensure!(
+        runtime.is_installed(),
+        "--containers {name} needs the program `{name}` on the PATH of the agent: install it"
+    );
+    let Some(isolation) = isolation else {
+        return Ok(true);
+    };
+    let daemon = runtime.daemon_address().await;
+    isolation.hidden.extend(Runtime::private_paths(daemon.as_deref()));
+    if daemon.is_none_or(|address| address.starts_with("unix://") && mosec_os::host::can_hide_sockets()) {
+        return Ok(true);
+    }
+    let problem = "isolated workers can reach the daemon of Docker, and so become root: use --containers podman, or \
+                   Linux 7.1 and a daemon with a Unix socket";
+    anyhow::ensure!(isolation.mode != Mode::Required, problem);
+    tracing::warn!("{problem}");
+    Ok(false)
+}
+
 fn run(args: Args) -> anyhow::Result<()> {
-    let isolation = isolation_settings(&args)?;
+    let mut isolation = isolation_settings(&args)?;
     let runtime = create_runtime(args.threads)?;
+    let is_runtime_hidden = match args.containers {
+        Some(containers) => runtime.block_on(check_containers(containers, isolation.as_mut()))?,
+        None => true,
+    };
     let tracer = args.traces.start(runtime.handle())?;
     // This comes before joining the cluster. If a port is in use, the token is therefore not used up.
     let host_resources = HostResources::acquire(args.listen, args.advertise, args.admin, args.data_dir);
@@ -212,6 +246,7 @@ fn run(args: Args) -> anyhow::Result<()> {
     config.python = args.python;
     config.tracer.clone_from(&tracer);
     config.inherited_env = InheritedEnv::Listed(args.worker_env);
+    config.container_runtime = args.containers;
     config.forward_grace = args.forward_grace;
     config.max_starts = args.max_starts.map_or(config.max_starts, NonZeroUsize::get);
     config.arena.max_bytes = args.arena_bytes.try_into()?;
@@ -222,7 +257,11 @@ fn run(args: Args) -> anyhow::Result<()> {
     config.devices = gpus::declared_or_detected(args.gpus);
     let mut labels = BTreeMap::from_iter(args.labels);
     if args.isolation != Mode::Off {
-        let state = if isolation.is_some() { "on" } else { "unavailable" };
+        let state = if isolation.is_some() && is_runtime_hidden {
+            "on"
+        } else {
+            "unavailable"
+        };
         labels.entry(ISOLATION_LABEL.into()).or_insert(state.into());
     }
     if isolation.is_some() {

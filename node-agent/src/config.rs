@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mosec_provision::containers::Runtime;
 use mosec_provision::inherited_env::InheritedEnv;
 use mosec_provision::isolation::Isolation;
 use mosec_shm_ring::ArenaConfig;
@@ -22,6 +23,8 @@ pub struct Config {
     pub inherited_env: InheritedEnv,
     /// If `None`, workers can do everything that this process can do.
     pub isolation: Option<Isolation>,
+    /// Runs the stages with an image.
+    pub container_runtime: Option<Runtime>,
     /// Name prefix and buckets of MOSEC's metrics.
     pub service_metrics: ServiceMetricsConfig,
     /// GPUs of this node at its start. Placements refer to them by their position in this list.
@@ -64,6 +67,7 @@ impl Config {
             python: "python3".into(),
             inherited_env: InheritedEnv::Listed(Vec::new()),
             isolation: None,
+            container_runtime: None,
             service_metrics: ServiceMetricsConfig::default(),
             devices: Vec::new(),
             arena: ArenaConfig::default(),

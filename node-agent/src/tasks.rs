@@ -72,11 +72,16 @@ impl Agent {
             .models
             .clone()
             .map(|store| mosec_tasks::spawn(store.sync_with_topology(topology.clone())));
+        let containers_task = self
+            .containers
+            .clone()
+            .map(|store| mosec_tasks::spawn(store.clean_up_regularly(topology.clone())));
         reconcile::follow_topology(self.clone(), topology, links, stop, evict).await;
         for task in background_tasks
             .into_iter()
             .chain(secrets_task)
             .chain(models_task)
+            .chain(containers_task)
         {
             task.abort();
         }
@@ -158,6 +163,11 @@ impl Agent {
             }
             let workers = self.workers().borrow().clone();
             let groups = workers.iter().filter_map(|worker| worker.pid).collect();
+            meter.containers = self
+                .containers
+                .as_ref()
+                .map(|it| it.processes())
+                .unwrap_or_default();
             let measured = mosec_tasks::spawn_blocking(move || {
                 let measured = meter.measure(&groups);
                 (meter, measured)

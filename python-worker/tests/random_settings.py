@@ -56,6 +56,9 @@ OF_ENGINES = {
     "health": ["/health", "/ready"],
     "health_contains": ["READY", ['"status": "ok"', "1"]],
     "busy_status": [409, 503],
+    "image": ["app", "example.com:5000/team/app:1.0"],
+    "port": [80, 5000],
+    "image_secret": ["registry"],
     "affinity": ["prompt", "header:X-User"],
     "host_header": ["localhost", "app.example.com"],
     "sessions": ["cookie", "header:X-Session", "field:task_id"],
@@ -65,6 +68,8 @@ NEEDS = {
     "max_replicas": "max_concurrency",
     "target_load": "max_replicas",
     "gpu_memory": "gpus",
+    "port": "image",
+    "image_secret": "image",
 }
 REQUIRED = ("pipeline", "worker", "engine", "timeout")
 
@@ -84,6 +89,8 @@ def random_manifest(rng: random.Random, size: int, share: float = 0.5) -> dict[s
         for key, needed in NEEDS.items():
             if not chosen.get(needed):
                 chosen.pop(key, None)
+        if "image" in chosen:
+            chosen["engine"] = chosen["engine"].replace("{socket}", "{port}")
         return chosen
 
     stages, routes = [], []

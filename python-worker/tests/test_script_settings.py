@@ -35,9 +35,10 @@ def parameters(function: Any) -> set[str]:
 
 def test_each_key_of_a_stage_or_route_is_a_parameter() -> None:
     stage, of_routes = KEYS["stages"]["items"], set(KEYS["routes"]["items"]["properties"])
+    needs = stage["dependentRequired"] | dict.fromkeys(stage["dependentSchemas"], ["engine"])
     of_workers, of_engines = (
-        {key for key in stage["properties"] if other not in (key, *stage["dependentRequired"].get(key, ()))}
-        for other in ("engine", "worker")
+        {key for key in stage["properties"] if others.isdisjoint([key, *needs.get(key, ())])}
+        for others in ({"engine", "image"}, {"worker"})
     )
     of_mosec = {"num", "max_wait_time", "start_method", "route"}
     assert parameters(Server.append_route) == of_routes

@@ -132,6 +132,7 @@ impl LocalCluster {
             config.tracer.clone_from(&tracer);
             // Workers inherit all variables, because the user who starts the cluster also wrote the code that it runs.
             config.inherited_env = mosec_provision::inherited_env::InheritedEnv::All;
+            config.container_runtime = mosec_provision::containers::Runtime::find();
             config.log_limits = Some(mosec_node_agent::LogLimits::default());
             let agent = mosec_node_agent::AgentOptions {
                 // All parts start and stop together, so there is no need to store the topology.

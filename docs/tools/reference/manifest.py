@@ -24,7 +24,8 @@ def tables(schema: Schema) -> dict[str, str]:
             for name in dict.fromkeys([*required, *sorted(parent["properties"])]):
                 key, path = parent["properties"][name], prefix + name
                 needs = parent.get("dependentRequired", {}).get(name, [])
-                place, needs = ("engines", []) if needs == ["engine"] else (section, needs)
+                is_for_engines = name in parent.get("dependentSchemas", {}) or needs == ["image"]
+                place = "engines" if is_for_engines else section
                 default = "required" if name in required else _default(key)
                 rows[place][path] = (f"`{path}`", _either(_types(key)), default, _meaning(path, key, needs))
                 add(key, *((name, "") if name in _TABLES else (section, f"{path}.")))

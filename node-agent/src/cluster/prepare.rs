@@ -1,4 +1,4 @@
-//! Gets the code, packages and model files of a stage while another pipeline still uses its resources (ADR 57).
+//! Gets the code, packages, image and model files of a stage while another pipeline still uses its resources (ADR 57).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -84,14 +84,28 @@ async fn prepare(
         .as_ref()
         .context("this agent has no source for secrets")?;
     let secrets = store.fetch(spec, key).await?;
-    let code = code::prepare(agent.code.as_ref(), spec, &agent.config.python, &secrets).await?;
+    let show = |progress| {
+        preparations
+            .downloads
+            .send_modify(|downloads| drop(downloads.insert(key, progress)));
+    };
+    let code = match stage.image() {
+        Some(image) => {
+            let (user, progress) = ((&spec.name, key.revision), watch::Sender::default());
+            show(progress.subscribe());
+            agent
+                .containers()?
+                .provide(image, user, &secrets, &progress)
+                .await?;
+            PreparedCode::without_source()
+        }
+        None => code::prepare(agent.code.as_ref(), spec, &agent.config.python, &secrets).await?,
+    };
     let Some(models) = agent.models.as_ref().filter(|_| !stage.model_files.is_empty()) else {
         return Ok((code, None));
     };
     let access = Access::of(&spec.name, stage, ReplicaId(1), &secrets);
     let (download, progress) = models.prepare(&spec.name, key.revision, stage, access, false);
-    preparations
-        .downloads
-        .send_modify(|downloads| drop(downloads.insert(key, progress)));
+    show(progress);
     Ok((code, Some(download.await.map_err(anyhow::Error::msg)?)))
 }

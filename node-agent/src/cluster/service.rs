@@ -16,6 +16,7 @@ use mosec_dispatch::{DispatchMetrics, Links, Registry};
 use mosec_files::temp::LockedDir;
 use mosec_link::transport::{LinkSettings, ListenerConfig, QuicConnector, QuicListener, ResetSecret};
 use mosec_provision::code::{CodeStore, FetchBundle};
+use mosec_provision::containers::Containers;
 use mosec_provision::isolation::Isolation;
 use mosec_provision::model_files::{ModelStore, ModelStoreConfig};
 use mosec_provision::secrets::{FetchSecrets, FilesRoot, NodeKey, SecretError, SecretStore};
@@ -24,6 +25,7 @@ use mosec_telemetry::{Admin, HostProbe, now_unix_ms, register_identity, register
 use mosec_tls::{LiveIdentity, Role};
 use mosec_types::load::LoadReport;
 use mosec_types::reach::MAX_UNREACHABLE;
+use mosec_types::spec::CONTAINERS_LABEL;
 use mosec_types::{Capacity, Topology};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -140,12 +142,15 @@ impl Service {
             }
         }
         let listener = QuicListener::from_socket(socket, listener)?;
+        let container_runtime = options.config.container_runtime;
+        let mut labels = options.labels;
+        labels.extend(container_runtime.map(|it| (CONTAINERS_LABEL.into(), it.name().into())));
         let node = Registration {
             id: options.config.node.clone(),
             incarnation,
             ended: data_dir.as_ref().and_then(|dir| dir.replace_run(incarnation)),
             address,
-            labels: options.labels,
+            labels,
             capacity: options.capacity,
         };
         let connector = QuicConnector::new(&options.identity, LinkSettings::default())?;
@@ -194,6 +199,11 @@ impl Service {
         agent.models =
             Some(models.with_context(|| format!("cannot use the directory {}", models_dir.display()))?);
         agent.secrets = Some(secrets);
+        if let Some((runtime, identity_dir)) = container_runtime.zip(identity_dir) {
+            let lasting_dir = temp_code_dir.is_none().then_some(&*code_dir);
+            let is_isolated = agent.config.isolation.is_some();
+            agent.containers = Some(Containers::open(runtime, identity_dir, lasting_dir, is_isolated)?);
+        }
         Ok(Self {
             agent,
             listener,

@@ -28,6 +28,7 @@ pub use self::naming::worker_variables;
 pub(crate) use self::naming::{DEVICE_ORDER, devices_of_worker};
 pub(crate) use self::usage::ProcessOwner;
 use self::visible::VisibilityVariables;
+pub(crate) use self::visible::entries as listed_ids;
 
 /// The driver's library for single questions. Its initialization can take seconds.
 static LIBRARY: LazyLock<Option<Nvml>> = LazyLock::new(|| Nvml::init().ok());

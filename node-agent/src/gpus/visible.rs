@@ -117,7 +117,7 @@ fn resolve<'a>(list: &'a str, permitted: &[(usize, &ListedGpu)]) -> (Vec<usize>,
 }
 
 /// Returns the entries of a list up to the first that cannot name a GPU.
-pub(super) fn entries(list: &str) -> Vec<String> {
+pub(crate) fn entries(list: &str) -> Vec<String> {
     let is_valid = |id: &&str| id.parse::<u32>().is_ok() || id.starts_with("GPU-") || id.starts_with("MIG-");
     let valid = list.split(',').map(str::trim).take_while(is_valid);
     valid.map(str::to_owned).collect()

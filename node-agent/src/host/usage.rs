@@ -13,6 +13,8 @@ use rustix::process::Pid;
 
 /// Steps between measurements. One takes about 20 µs for each process of the host, of which there may be thousands.
 const USUAL_STEPS: u32 = 5;
+/// Generations of a container's processes that are measured.
+const MAX_DEPTH: usize = 32;
 /// Time between two questions to the [`Schedule`].
 pub(crate) const SCHEDULE_STEP: Duration = Duration::from_secs(1);
 
@@ -53,6 +55,8 @@ pub(crate) struct Meter {
     /// By process group: the processor time until the last measurement.
     last: BTreeMap<u32, u64>,
     measured_at: Option<Instant>,
+    /// For the first process of each container, the group for which it and its descendants count.
+    pub(crate) containers: BTreeMap<u32, u32>,
 }
 
 /// Resources that a worker and its child processes use.
@@ -66,7 +70,7 @@ pub(crate) struct Measured {
 impl Meter {
     /// Measures the processes of these groups. This asks about all processes of the host, so it blocks for a while.
     pub(crate) fn measure(&mut self, groups: &BTreeSet<u32>) -> BTreeMap<u32, Measured> {
-        self.compare(read_totals(groups), Instant::now())
+        self.compare(read_totals(groups, &self.containers), Instant::now())
     }
 
     fn compare(&mut self, totals: BTreeMap<u32, Total>, now: Instant) -> BTreeMap<u32, Measured> {
@@ -99,10 +103,21 @@ impl Meter {
 }
 
 /// Returns the resources of each process group.
-fn read_totals(groups: &BTreeSet<u32>) -> BTreeMap<u32, Total> {
+fn read_totals(groups: &BTreeSet<u32>, containers: &BTreeMap<u32, u32>) -> BTreeMap<u32, Total> {
+    let processes = Vec::from_iter(host::pids().into_iter().filter_map(host::process));
+    let parents: HashMap<_, _> = processes
+        .iter()
+        .map(|it| (it.pid.as_raw_pid(), it.parent))
+        .collect();
     let mut totals = BTreeMap::new();
-    for process in host::pids().into_iter().filter_map(host::process) {
-        let group = process.group.cast_unsigned();
+    for process in &processes {
+        // The list is not read at one moment, so it could have a cycle.
+        let ancestors =
+            std::iter::successors(Some(process.pid.as_raw_pid()), |pid| parents.get(pid).copied());
+        let of_container = ancestors
+            .take(MAX_DEPTH)
+            .find_map(|pid| containers.get(&pid.cast_unsigned()));
+        let group = of_container.map_or(process.group.cast_unsigned(), |&group| group);
         // A process may end at any time.
         if groups.contains(&group)
             && let Some(usage) = host::usage(process.pid)
@@ -235,7 +250,7 @@ mod tests {
         let groups = BTreeSet::from([child.id()]);
         let began = Instant::now();
         // `tail` keeps its input in memory until the input ends.
-        while read_totals(&groups)
+        while read_totals(&groups, &BTreeMap::new())
             .get(&child.id())
             .is_none_or(|total| total.memory_bytes == 0)
         {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use mosec_provision::code::{CodeError, PreparedCode, Start};
+use mosec_provision::containers::Image;
 use mosec_provision::isolation::Sandbox;
 use mosec_provision::model_files::{OFFLINE_HINT, View, cache_warnings};
 use mosec_provision::secrets::ProcessSecrets;
@@ -16,6 +17,7 @@ use super::run_end::RunEnd;
 /// The files and limits of a process and its forks. Their directories stay until this is dropped.
 pub(super) struct Inputs {
     pub(super) code: PreparedCode,
+    pub(super) image: Option<Image>,
     pub(super) models: Models,
     pub(super) secrets: ProcessSecrets,
     /// `None` if the agent does not isolate pipelines.
@@ -31,6 +33,9 @@ impl Replica {
 
     pub(super) async fn prepare(&self, report: &StartReport<'_>) -> anyhow::Result<Arc<Inputs>> {
         let secrets = &self.wait_for_secrets(report).await?;
+        if let Some(image) = self.stage.image() {
+            return self.prepare_container(image, report, secrets).await.map(Arc::new);
+        }
         let spec = &self.pool.spec;
         let start = self.next_start();
         let store = self
@@ -52,6 +57,7 @@ impl Replica {
         let sandbox = sandbox.map_err(|error| CodeError::Isolation(error.to_string()))?;
         Ok(Arc::new(Inputs {
             code,
+            image: None,
             models,
             secrets,
             sandbox,

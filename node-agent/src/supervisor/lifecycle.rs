@@ -140,6 +140,7 @@ impl Replica {
                     template,
                     is_reused,
                 } = self.find_origin(templates, &report, suspicion.is_none()).await?;
+                self.wait_for_left_containers(&report).await;
                 let permit = self.shared.start_limiter.acquire(&self.pool);
                 let permit = report.during(permit, || StartPhase::Waiting).await;
                 let error = match self.start_process(generation, &inputs, template.as_ref()).await {
@@ -186,10 +187,12 @@ impl Replica {
         .context("cannot create the socket for the worker's calls")?
         .unzip();
         let source = &inputs.code.source;
+        let (container, launch) = self.begin_container(inputs)?.unzip();
         let mut process = match template {
             Some(template) => Process::fork(self, template, control, calls_fd).await?,
             None => Process::start(self, inputs, control, calls_fd)?,
         };
+        process.container = container;
         let origin = template.map_or("", |_| ", a fork of the template");
         self.add_message(&format!(
             "started as process {}{origin}",
@@ -201,6 +204,7 @@ impl Replica {
             source,
             self,
             calls.as_ref().map(|socket| &socket.spec),
+            launch.as_ref(),
         )?) {
             // The process has already ended. `supervise_process` finds the reason, which is more useful than this error.
             Err(ControlError::Closed) => {}

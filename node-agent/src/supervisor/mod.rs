@@ -1,9 +1,10 @@
 //! Keeps replicas running. The [`lifecycle`] of each [`replica`] starts its worker [`process`], and replaces it when it ends.
 //!
 //! [`run`] watches one process, [`stop`] ends it, and [`exit`] explains its end, for an engine from its [`engine_report`].
-//! With `preload`, the process is a [`fork`] of a [`template`].
+//! With `preload`, the process is a [`fork`] of a [`template`]. With `image`, it runs a [`container`].
 
 mod backoff;
+mod container;
 mod engine_metrics;
 mod engine_report;
 mod exit;

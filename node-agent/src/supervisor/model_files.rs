@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use mosec_provision::code::Start;
+use mosec_provision::containers::ContainerFiles;
 use mosec_provision::model_files::{Access, View, model_dir_variable};
 use mosec_provision::secrets::StageSecrets;
 use mosec_types::StartPhase;
@@ -28,6 +29,16 @@ impl Models {
         if let Some(view) = &self.view {
             view.add_to(command);
         }
+    }
+
+    pub(super) fn for_container(&self) -> ContainerFiles {
+        let mut files = self.view.as_deref().map(View::for_container).unwrap_or_default();
+        for (variable, dir) in &self.local {
+            let target = format!("/mosec/{}", variable.to_lowercase());
+            files.mounts.insert(target.clone().into(), dir.clone());
+            files.variables.insert(variable.clone(), target);
+        }
+        files
     }
 }
 

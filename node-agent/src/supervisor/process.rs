@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use mosec_dispatch::retry::WorkerEnd;
+use mosec_provision::containers::{Container, Launch};
+use mosec_provision::inherited_env::InheritedEnv;
 use mosec_provision::secrets::Mask;
 use mosec_shm_ring::{Family, METRICS_SOCKET_VARIABLE, SOCKET_DIR_VARIABLE};
 use mosec_types::feature::Feature;
@@ -59,6 +61,8 @@ const DIRECTORY_REMARK: &str =
     " (`private_directory` needs a newer `mosec` package in this Python interpreter)";
 /// Takes the place of the program of an engine with `health_contains`, and precedes [`DIRECTORY_REMARK`].
 const HEALTH_REMARK: &str = " (`health_contains` needs a newer `mosec` package in this Python interpreter)";
+/// The same for an engine with an image, whose arguments must never run on the host. It precedes all others.
+const IMAGE_REMARK: &str = " (`image` needs a newer `mosec` package in this Python interpreter)";
 
 /// Configuration that a worker process receives.
 #[derive(Serialize)]
@@ -99,6 +103,8 @@ struct WorkerSpec<'a> {
     several_gpus: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     calls: Option<&'a CallsSpec>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    container: Option<&'a Launch>,
 }
 
 /// Returns the first message for a worker: its configuration as JSON.
@@ -106,10 +112,13 @@ pub(crate) fn worker_spec(
     source: &PythonSource,
     replica: &Replica,
     calls: Option<&CallsSpec>,
+    container: Option<&Launch>,
 ) -> serde_json::Result<String> {
     let routes = &replica.pool.spec.routes;
     let index = replica.pool.stage.stage;
     let mut stage = StageSpec::clone(&replica.stage);
+    // A container has its own files anyway.
+    stage.private_directory &= container.is_none();
     if stage.private_directory {
         match &mut stage.engine {
             Some(engine) => engine.command = format!("'{DIRECTORY_REMARK}' {}", engine.command),
@@ -120,6 +129,9 @@ pub(crate) fn worker_spec(
         && !engine.health_contains.is_empty()
     {
         engine.command = format!("'{HEALTH_REMARK}' {}", engine.command);
+    }
+    if let Some(engine) = stage.engine.as_mut().filter(|_| container.is_some()) {
+        engine.command = format!("'{IMAGE_REMARK}' {}", engine.command);
     }
     if stage.preload {
         stage.class += PRELOAD_REMARK;
@@ -154,6 +166,7 @@ pub(crate) fn worker_spec(
             .preload
             .then(|| replica.agent.config.devices.len() > 1 || !stage.has_one_env()),
         calls,
+        container,
         umask: mosec_telemetry::original_umask(),
     })
 }
@@ -197,6 +210,8 @@ pub(crate) struct Process {
     pub(super) is_killed_by_agent: bool,
     /// Hides its secrets.
     pub(super) mask: Mask,
+    /// The container that it runs, whose processes may be those of a daemon.
+    pub(super) container: Option<Container>,
 }
 
 impl Process {
@@ -348,6 +363,7 @@ impl Process {
             _metrics_socket: metrics_socket,
             is_killed_by_agent: false,
             mask: inputs.secrets.mask.clone(),
+            container: None,
         }
     }
 
@@ -487,9 +503,12 @@ fn runner_command(replica: &Replica, inputs: &Inputs, socket: OwnedFd) -> Comman
     let code = &inputs.code;
     let python = source.python.as_ref().unwrap_or(&config.python);
     let uses_node_python = code.is_foreign && replica.stage.engine.is_some();
-    let mut command = config
-        .inherited_env
-        .worker(if uses_node_python { &config.python } else { python });
+    // The client of a container runtime is configured like the agent, and passes no variables on.
+    let inherited = match inputs.image {
+        Some(_) => &InheritedEnv::All,
+        None => &config.inherited_env,
+    };
+    let mut command = inherited.worker(if uses_node_python { &config.python } else { python });
     command
         .args(["-P", "-m", "mosec.runner"])
         .current_dir(&source.dir)
@@ -504,6 +523,11 @@ fn runner_command(replica: &Replica, inputs: &Inputs, socket: OwnedFd) -> Comman
         if replica.log.is_none() && std::io::stderr().is_terminal() {
             command.env(READABLE_LOGS, "1");
         }
+    }
+    if inputs.image.is_some() {
+        // With variables of the stage, a deployer would control the runtime. These are for `{model_dir}`.
+        command.envs(inputs.models.for_container().variables);
+        return command;
     }
     let key = |name: &str| {
         if uses_node_python && (name == "PATH" || name.starts_with("PYTHON")) {
@@ -557,7 +581,11 @@ fn mark_family(pid: u32) -> Option<Family> {
 
 /// Returns the replica's directory for temporary files, or `/tmp` if that cannot contain sockets.
 fn socket_parent(replica: &Replica) -> PathBuf {
-    let configured = replica.stage.env_of(replica.id).and_then(|env| env.get("TMPDIR"));
+    let env = replica
+        .stage
+        .env_of(replica.id)
+        .filter(|_| replica.stage.image().is_none());
+    let configured = env.and_then(|env| env.get("TMPDIR"));
     let parent = configured.map_or_else(std::env::temp_dir, PathBuf::from);
     let is_usable = parent.is_absolute() && parent.as_os_str().len() <= MAX_TEMP_DIR_BYTES && parent.is_dir();
     if is_usable { parent } else { "/tmp".into() }

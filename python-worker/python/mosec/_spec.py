@@ -29,6 +29,15 @@ StageSpec = TypedDict(
 )
 
 
+class ContainerSpec(TypedDict):
+    """`Launch` in crates/provision/src/containers/launch.rs."""
+
+    options: list[str]
+    image: str
+    port: int
+    env_file: str
+
+
 class WorkerSpec(TypedDict, total=False):
     source: dict[str, Any]
     stage: StageSpec
@@ -49,3 +58,4 @@ class WorkerSpec(TypedDict, total=False):
     open_limits: dict[str, int] | None
     several_gpus: bool
     calls: dict[str, Any]
+    container: ContainerSpec

@@ -35,6 +35,7 @@ _CALLS_REMARK = " (`calls` needs a newer `mosec` package in this Python interpre
 _PRELOAD_REMARK = " (`preload` needs a newer `mosec` package in this Python interpreter)"
 _DIRECTORY_REMARK = " (`private_directory` needs a newer `mosec` package in this Python interpreter)"
 _HEALTH_REMARK = " (`health_contains` needs a newer `mosec` package in this Python interpreter)"
+_IMAGE_REMARK = " (`image` needs a newer `mosec` package in this Python interpreter)"
 
 
 def main() -> int:
@@ -68,7 +69,7 @@ def main() -> int:
     if (engine := stage.get("engine")) is not None:
         from mosec._engines import engine_process
 
-        for remark in (_HEALTH_REMARK, _DIRECTORY_REMARK):
+        for remark in (_IMAGE_REMARK, _HEALTH_REMARK, _DIRECTORY_REMARK):
             engine["command"] = engine["command"].removeprefix(f"'{remark}' ")
         return engine_process.run(channel, spec)
     if not fork:

@@ -187,7 +187,7 @@ class Server:
     @explain_wrong_arguments
     def append_engine(
         self,
-        command: str,
+        command: str = "",
         route: str | list[str] | None = "/v1",
         num: int = NUM_NOT_SET,
         env: Env | None = None,
@@ -228,6 +228,9 @@ class Server:
         private_directory: bool | None = None,
         health_contains: str | Sequence[str] | None = None,
         busy_status: int | None = None,
+        image: str | None = None,
+        port: int | None = None,
+        image_secret: str | None = None,
     ) -> Engine:
         """Serves each route and all paths below it with an HTTP server such as vLLM or an ASGI app. Returns the stage.
 
@@ -248,6 +251,10 @@ class Server:
         again. `host`: on a cluster, the routes get only the requests for this host name.
         `host_header`: name that the server gets as `Host`, such as "localhost".
         `append_worker` describes the rest.
+
+        `image`: runs the server in a container of Docker or Podman, and `command` then has the arguments after the
+        image. `port`: its port inside the container, by default the only one that the image exposes. `image_secret`:
+        name of a secret with "USER:PASSWORD" for the registry.
         """
         paths = to_paths(route, is_engine=True)
         engine = Engine(**select(Engine, locals()))

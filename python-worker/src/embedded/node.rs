@@ -68,6 +68,9 @@ impl LocalNode {
         config.service_metrics = service;
         // Workers inherit all environment variables, as in the original MOSEC.
         config.inherited_env = mosec_provision::inherited_env::InheritedEnv::All;
+        if spec.stages.iter().any(|stage| stage.image().is_some()) {
+            config.container_runtime = mosec_provision::containers::Runtime::find();
+        }
         config.forward_grace = forward_grace;
         config.tracer.clone_from(&tracer);
         // The gateway in this process stops first, so the agent need not wait for further batches.

@@ -205,6 +205,10 @@ pub fn can_isolate() -> bool {
     false
 }
 
+pub fn can_hide_sockets() -> bool {
+    false
+}
+
 pub fn isolation_gaps() -> impl Iterator<Item = &'static str> {
     std::iter::empty()
 }

@@ -30,6 +30,11 @@ pub fn can_isolate() -> bool {
     !is_portable() && can_restrict(AccessFs::Refer)
 }
 
+/// Returns whether a ruleset can keep a process from connecting to a Unix socket.
+pub fn can_hide_sockets() -> bool {
+    can_restrict(AccessFs::ResolveUnix)
+}
+
 /// Returns the actions that only a newer kernel prevents.
 pub fn isolation_gaps() -> impl Iterator<Item = &'static str> {
     [
@@ -42,7 +47,7 @@ pub fn isolation_gaps() -> impl Iterator<Item = &'static str> {
             "signal other processes and use their abstract sockets (Linux 6.12 prevents this)",
         ),
         (
-            can_restrict(AccessFs::ResolveUnix),
+            can_hide_sockets(),
             "connect to the sockets of other pipelines' engines (Linux 7.1 prevents this)",
         ),
     ]

@@ -146,6 +146,18 @@ pub struct PreparedCode {
 }
 
 impl PreparedCode {
+    /// Returns the code of a process that runs only the `mosec` package of the node.
+    pub fn without_source() -> Self {
+        let source = PythonSource {
+            dir: "/".into(),
+            ..Default::default()
+        };
+        Self {
+            source,
+            ..Default::default()
+        }
+    }
+
     /// Records that the process, or one of its forks, is ready.
     pub fn record_ready(&self) {
         let uses = self.bundle_use.iter().chain(&self.environment_use);

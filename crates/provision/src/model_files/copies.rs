@@ -44,7 +44,16 @@ impl Copies {
     pub(super) fn name_for(&self, pipeline: &PipelineName, revision: Revision, stage: &StageSpec) -> String {
         let references = Vec::from_iter(stage.model_files.iter().map(|model| &model.revision));
         let (files, is_online) = (hash_of(&stage.model_files), allows_other_downloads(stage));
-        let key = serde_json::json!([files, references, is_online, self.is_isolated, *BOOT]);
+        // A container gets no copy, so it must not share the preparation of a worker.
+        let is_container = stage.image().is_some();
+        let key = serde_json::json!([
+            files,
+            references,
+            is_online,
+            is_container,
+            self.is_isolated,
+            *BOOT
+        ]);
         format!("{pipeline}-{}-{}", revision.0, hash_of_text(&key.to_string()))
     }
 

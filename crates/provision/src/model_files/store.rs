@@ -24,7 +24,7 @@ use super::copies::Copies;
 use super::downloader::{Downloader, Failure, Pinned};
 use super::offline::allows_other_downloads;
 use super::uploaded;
-use super::view::{View, entry_dir, make_readable};
+use super::view::{View, entry_dir, make_readable, share_with_containers};
 use crate::code::cache::Cache;
 use crate::code::space::{self, SpaceWatch};
 use crate::code::{CacheLimits, CodeError, REMOVAL_DELAY, disk, pause_after};
@@ -165,6 +165,7 @@ impl ModelStore {
             }
         };
         let (cache, begin) = (self.views.clone(), Instant::now());
+        let is_container = stage.image().is_some();
         let mut view = View {
             name,
             is_online: allows_other_downloads(&stage),
@@ -201,12 +202,14 @@ impl ModelStore {
             let next = pause_after(begin);
             self.next_readings.lock().insert(copy_name.clone(), next);
         }
-        let progress = Arc::new(progress);
-        let copied = self.add_copy(&mut view, &copy_name, &progress).await;
-        copied.map_err(|error| error.to_string())?;
-        view.add_writable_cache()
-            .await
-            .map_err(|error| error.to_string())?;
+        let result = if is_container {
+            disk::run(&view.dir(), share_with_containers).await
+        } else {
+            let copied = self.add_copy(&mut view, &copy_name, &Arc::new(progress)).await;
+            copied.map_err(|error| error.to_string())?;
+            view.add_writable_cache().await
+        };
+        result.map_err(|error| error.to_string())?;
         // Only updates the metric.
         self.remove(|_| Ok(())).await;
         Ok(Arc::new(view))

@@ -15,9 +15,12 @@ use tokio::sync::Notify;
 use super::offline::{OTHER_CACHES, uses_hub};
 use crate::code::cache::{Cache, CachePin};
 use crate::code::{CodeError, disk};
+use crate::containers::ContainerFiles;
 
 /// llama.cpp has renamed its variable.
 const OFFLINE_VARIABLES: [&str; 3] = ["HF_HUB_OFFLINE", "LLAMA_OFFLINE", "LLAMA_ARG_OFFLINE"];
+/// Path of a view in a container.
+const CONTAINER_DIR: &str = "/mosec/models";
 /// Start of the names of the directories for paths and URLs.
 const FILES_PREFIX: &str = "files--";
 
@@ -146,6 +149,28 @@ impl View {
             command.envs(OFFLINE_VARIABLES.map(|name| (name, "1")));
         }
     }
+
+    /// Returns the view itself as a read-only mount. A container that may download other files uses its own cache.
+    pub fn for_container(&self) -> ContainerFiles {
+        let root = Path::new(CONTAINER_DIR);
+        let mut files = ContainerFiles::default();
+        files.mounts.insert(root.into(), self.dir());
+        for (index, model) in self.models.iter().enumerate() {
+            let dir = snapshot_dir(&entry_dir(root, index, model), model);
+            files
+                .variables
+                .insert(model_dir_variable(index), dir.display().to_string());
+        }
+        if self.is_offline() {
+            files
+                .variables
+                .insert("HF_HUB_CACHE".into(), CONTAINER_DIR.into());
+            files
+                .variables
+                .extend(OFFLINE_VARIABLES.map(|name| (name.into(), "1".into())));
+        }
+        files
+    }
 }
 
 impl Drop for View {
@@ -202,14 +227,32 @@ fn repo_dir_name(kind: &str, name: &str) -> String {
     format!("{kind}--{}", name.replace('/', "--"))
 }
 
-/// Gives the owner access to all files and directories of a view that it cannot read. Skips links. Blocks.
+/// Gives the owner access to all files and directories of a view that it cannot read. Blocks.
 pub(super) fn make_readable(view: &Path) -> io::Result<()> {
-    let mut remaining = vec![view.to_owned()];
+    change_modes(view, |mode, is_dir| {
+        let needed = if is_dir { 0o500 } else { 0o400 };
+        if mode & needed == needed {
+            mode
+        } else {
+            needed | 0o200
+        }
+    })
+}
+
+/// Lets any user of a container read a view. On the host, its parent stays private. Blocks.
+pub(super) fn share_with_containers(view: &Path) -> io::Result<()> {
+    fs::set_permissions(view.parent().unwrap_or(view), fs::Permissions::from_mode(0o700))?;
+    change_modes(view, |mode, _| mode | (mode & 0o500) >> 3 | (mode & 0o500) >> 6)
+}
+
+/// Gives each file and directory the result of `change` for its mode and whether it is a directory. Skips links.
+fn change_modes(root: &Path, change: impl Fn(u32, bool) -> u32) -> io::Result<()> {
+    let mut remaining = vec![root.to_owned()];
     while let Some(path) = remaining.pop() {
         let found = fs::symlink_metadata(&path)?;
-        let needed = if found.is_dir() { 0o500 } else { 0o400 };
-        if !found.is_symlink() && found.mode() & needed != needed {
-            fs::set_permissions(&path, fs::Permissions::from_mode(needed | 0o200))?;
+        let mode = change(found.mode(), found.is_dir());
+        if !found.is_symlink() && mode != found.mode() {
+            fs::set_permissions(&path, fs::Permissions::from_mode(mode))?;
         }
         if found.is_dir() {
             remaining.extend(fs::read_dir(path)?.flatten().map(|entry| entry.path()));

@@ -1,7 +1,7 @@
 //! The secrets of one stage, and their way into a process.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::Path;
@@ -142,6 +142,12 @@ impl ProcessSecrets {
     /// Sets the variables of the process. Never log the command afterwards, because its debug format contains them.
     pub fn add_to(&self, command: &mut Command) {
         command.envs(self.variables.iter().map(|(name, value)| (name, value)));
+    }
+
+    /// Returns the value of a secret, or the path of its file.
+    pub(crate) fn content(&self, variable: &str) -> Option<&OsStr> {
+        let found = self.variables.iter().find(|(name, _)| name == variable);
+        found.map(|(_, content)| content.as_os_str())
     }
 
     pub(crate) fn variables(&self) -> impl Iterator<Item = &str> {

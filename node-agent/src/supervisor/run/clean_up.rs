@@ -36,6 +36,9 @@ impl Run<'_> {
     pub(super) async fn clean_up(mut self, exit: Exit) -> RunEnd {
         self.withdraw();
         let mut exit = self.explain(exit);
+        if let Some(container) = &self.process.container {
+            exit = self.replica.explain_container_end(container, exit).await;
+        }
         let suspicion = self.suspect_fork(&exit);
         let pool = &self.replica.pool;
         let worker = &self.worker;
@@ -52,6 +55,9 @@ impl Run<'_> {
         worker.record_crash();
         self.guard.finish(exit.end);
         let ready_for = self.ready_at.map(|at| at.elapsed());
+        if let Some(container) = &mut self.process.container {
+            container.remove().await;
+        }
         // Processes that the worker has forked can still write to its memory.
         self.process.stop_others(grace).await;
         worker.channel.reclaim();

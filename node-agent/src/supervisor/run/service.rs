@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::{Run, next_event};
 use crate::pool::replicas::ReplacementPermit;
 use crate::pool::worker::Worker;
+use crate::supervisor::container::INSPECT_TIMEOUT;
 use crate::supervisor::exit::Exit;
 use crate::supervisor::recycle::{self, RecycleLimits};
 use crate::supervisor::replica::{Replica, ShutdownTokens};
@@ -31,6 +32,9 @@ impl Run<'_> {
         let worker = self.worker.clone();
         let ready_at = Instant::now();
         let _file_watch = self.watch_files();
+        if let Some((pid, container)) = self.process.pid().zip(self.process.container.as_mut()) {
+            let _ = tokio::time::timeout(INSPECT_TIMEOUT, container.attribute_to(pid)).await;
+        }
         let hung = replica.wait_until_hung(&worker);
         let refused = async {
             worker.refused.cancelled().await;

@@ -13,6 +13,9 @@ const TEMP_DEPTH: usize = 1;
 impl Run<'_> {
     /// Watches the directories with the code, models and temporary files of a worker, until the result is dropped.
     pub(super) fn watch_files(&self) -> Option<SharedFilesGuard> {
+        if self.process.container.is_some() {
+            return None;
+        }
         let source_dir = PathBuf::from(&self.process.source.dir);
         let script = self.process.source.main.as_deref().map(Path::new);
         let other_dir = script

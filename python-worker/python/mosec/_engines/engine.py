@@ -71,6 +71,9 @@ class Engine:
     private_directory: bool | None
     health_contains: str | Sequence[str] | None
     busy_status: int | None
+    image: str | None
+    port: int | None
+    image_secret: str | None
 
     def __post_init__(self) -> None:
         # Programs may compare the texts of these errors. New settings need no check here (ADR 62).
@@ -82,7 +85,7 @@ class Engine:
         self.needs = checks.resources(self.gpus, self.gpu_memory, self.cpus, self.memory)
         require(isinstance(command, str), f"command must be a string but you give {type(command)}")
         require(
-            any(placeholder in command for placeholder in _PLACEHOLDERS),
+            self.image is not None or any(placeholder in command for placeholder in _PLACEHOLDERS),
             f"command must contain {{socket}} or {{port}}, which is where requests are sent: {command!r}",
         )
         require_number("max_concurrency", self.max_concurrency, 1)
@@ -108,9 +111,11 @@ class Engine:
             value = getattr(self, setting)
             require(isinstance(value, bool), f"{setting} must be True or False but you give {value!r}")
         try:
-            program = shlex.split(command)[0].rpartition("/")[2]
+            words = shlex.split(command)
         except ValueError as error:
             raise ValueError(f"command cannot be split into arguments: {error}: {command!r}") from None
+        path = words[0] if self.image is None else re.sub(r"@.*|:[^/]*$", "", str(self.image))
+        program = path.rpartition("/")[2]
         self.name = checks.stage_name(self.name, f"{program}_{next(_engine_numbers)}")
         self.spec()  # reports mistakes at the line that creates the stage
 
@@ -125,9 +130,12 @@ class Engine:
             max_concurrency=None if self.max_concurrency is DEFAULT_CONCURRENCY else 1,
         )
         spec["engine"]["start_timeout"] = round(float(self.start_timeout) * 1000)
+        variables = checks.env_spec(self.env)
+        if self.image_secret is not None:
+            variables["secrets"] = variables.get("secrets", {}) | spec["secrets"]
         return spec | {
             "timeout": max(1, round(float(self.timeout) * 1000)),
-            **checks.env_spec(self.env),
+            **variables,
             # `mosectl` of earlier releases rejects this key.
             **({"model_files": self.model_files} if self.model_files else {}),
             "needs": self.needs,

@@ -19,7 +19,7 @@ import urllib.parse
 from collections.abc import Callable
 
 from mosec import _native
-from mosec._engines import interpreter, ports, reports
+from mosec._engines import container, interpreter, ports, reports
 from mosec._engines.health import HealthRule
 from mosec._native import Channel
 from mosec._spec import StageSpec, WorkerSpec
@@ -56,21 +56,27 @@ def run(channel: Channel, spec: WorkerSpec) -> int:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda _number, _frame: None)
     directory = channel.create_socket_dir()
-    address = _Address(directory, engine["command"])
+    launch = spec.get("container")
+    address = _Address(directory, engine["command"], launch["port"] if launch else None)
     try:
-        command, variables = interpreter.prepare(address.command, directory)
-        process = subprocess.Popen(
-            command,
-            stdin=subprocess.DEVNULL,
-            env=variables,
-            umask=-1 if (umask := spec.get("umask")) is None else umask,
-        )
+        if launch:
+            process = container.start(launch, address.port, address.command, directory)
+        else:
+            command, variables = interpreter.prepare(address.command, directory)
+            process = subprocess.Popen(
+                command,
+                stdin=subprocess.DEVNULL,
+                env=variables,
+                umask=-1 if (umask := spec.get("umask")) is None else umask,
+            )
     except OSError as error:
-        channel.report_failed_start(reports.cannot_start(address.command[0], error))
+        channel.report_failed_start(reports.cannot_start((launch["options"] if launch else address.command)[0], error))
         return 1
     try:
         problem = _supervise(channel, process, address, stage, name)
         if problem is not None:
+            if launch and problem.endswith(_NO_RESPONSE):
+                problem += container.explain_silence(launch)
             channel.report_failed_start(problem)
             return 1
         return 0
@@ -81,22 +87,23 @@ def run(channel: Channel, spec: WorkerSpec) -> int:
 class _Address:
     """Address on which the engine has to listen, and its command with this address."""
 
-    def __init__(self, directory: str, command: str) -> None:
+    def __init__(self, directory: str, command: str, container_port: int | None = None) -> None:
+        """`container_port`: the value of `{port}` in a container, to which the runtime forwards `port`."""
         # llama.cpp only uses a Unix socket if the path has this ending.
         self._socket = os.path.join(directory, "engine.sock")
         self._activity = os.path.join(directory, _ACTIVITY_FILE)
-        self._port = ports.reserve() if "{port}" in command else 0
+        self.port = ports.reserve() if container_port or "{port}" in command else 0
         self._is_tcp = "{socket}" not in command
-        values = {"{socket}": self._socket, "{port}": str(self._port)}
+        values = {"{socket}": self._socket, "{port}": str(container_port or self.port)}
         self.command = shlex.split(command)
         for placeholder, value in values.items():
             self.command = [argument.replace(placeholder, value) for argument in self.command]
         self.command = [_MODEL_DIR.sub(_model_dir, argument) for argument in self.command]
-        self.text = f"127.0.0.1:{self._port}" if self._is_tcp else self._socket
+        self.text = f"127.0.0.1:{self.port}" if self._is_tcp else self._socket
 
     def _connect(self, timeout: float) -> socket.socket:
         if self._is_tcp:
-            return socket.create_connection(("127.0.0.1", self._port), timeout)
+            return socket.create_connection(("127.0.0.1", self.port), timeout)
         connection = socket.socket(socket.AF_UNIX)
         connection.settimeout(timeout)
         try:

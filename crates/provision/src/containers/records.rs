@@ -1,0 +1,163 @@
+//! Remembers the images that an agent has pulled or run, and decides which of them it still needs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use mosec_types::{PipelineName, Revision, Topology};
+use serde::{Deserialize, Serialize};
+
+const FILE_NAME: &str = "images.json";
+
+/// The images by their reference. An agent without any record has no containers.
+#[derive(Default)]
+pub(super) struct Records {
+    /// If `None`, a restart forgets the images.
+    file: Option<PathBuf>,
+    images: BTreeMap<String, Record>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Record {
+    /// Whether the runtime lacked the image before. Others are never removed.
+    is_pulled: bool,
+    /// The last revision of each pipeline that has used it.
+    users: BTreeMap<PipelineName, Revision>,
+}
+
+impl Records {
+    pub(super) fn load(dir: Option<&Path>) -> Self {
+        let file = dir.map(|dir| dir.join(FILE_NAME));
+        let content = file.as_ref().and_then(|file| std::fs::read(file).ok());
+        // The entry for a damaged file makes the agent look for its containers.
+        let parse = |content: Vec<u8>| {
+            serde_json::from_slice(&content).unwrap_or_else(|_| [(String::new(), Record::default())].into())
+        };
+        Self {
+            images: content.map(parse).unwrap_or_default(),
+            file,
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.images.is_empty()
+    }
+
+    pub(super) fn is_used_by(&self, reference: &str, pipeline: &PipelineName) -> bool {
+        self.images
+            .get(reference)
+            .is_some_and(|record| record.users.contains_key(pipeline))
+    }
+
+    pub(super) fn record_pull(&mut self, reference: &str) -> anyhow::Result<()> {
+        let record = self.images.entry(reference.into()).or_default();
+        match std::mem::replace(&mut record.is_pulled, true) {
+            true => Ok(()),
+            false => self.save(),
+        }
+    }
+
+    pub(super) fn record_use(
+        &mut self,
+        reference: &str,
+        pipeline: &PipelineName,
+        revision: Revision,
+    ) -> anyhow::Result<()> {
+        let record = self.images.entry(reference.into()).or_default();
+        if record.users.get(pipeline) >= Some(&revision) {
+            return Ok(());
+        }
+        record.users.insert(pipeline.clone(), revision);
+        self.save()
+    }
+
+    pub(super) fn forget(&mut self, reference: &str) {
+        self.images.remove(reference);
+        // After a restart, a record that is left is removed again.
+        let _ = self.save();
+    }
+
+    /// Returns the images that `topology` does not need, and whether this agent has pulled them.
+    pub(super) fn unused(&self, topology: &Topology) -> Vec<(String, bool)> {
+        if topology.version == 0 {
+            return Vec::new();
+        }
+        let specs = || topology.deployments.iter().map(|deployment| &deployment.spec);
+        let running = topology.deployments.iter().filter(|it| !it.is_finished());
+        let images = running
+            .flat_map(|it| &it.spec.stages)
+            .filter_map(|stage| stage.image());
+        self.unused_beside(
+            &images.map(|image| image.reference()).collect(),
+            &specs().map(|spec| &spec.name).collect(),
+        )
+    }
+
+    /// Besides the `current` images, each of the `pipelines` keeps its previous ones for a rollback.
+    fn unused_beside(
+        &self,
+        current: &BTreeSet<String>,
+        pipelines: &BTreeSet<&PipelineName>,
+    ) -> Vec<(String, bool)> {
+        let others = || {
+            self.images
+                .iter()
+                .filter(|(reference, _)| !current.contains(*reference))
+        };
+        let mut previous = BTreeMap::new();
+        for (pipeline, revision) in others().flat_map(|(_, record)| &record.users) {
+            if pipelines.contains(pipeline) && previous.get(pipeline) < Some(&revision) {
+                previous.insert(pipeline, revision);
+            }
+        }
+        let is_previous = |record: &Record| {
+            let mut users = record.users.iter();
+            users.any(|(pipeline, revision)| previous.get(pipeline) == Some(&revision))
+        };
+        let unused = others().filter(|(_, record)| !is_previous(record));
+        unused
+            .map(|(reference, record)| (reference.clone(), record.is_pulled))
+            .collect()
+    }
+
+    fn save(&self) -> anyhow::Result<()> {
+        let Some(file) = &self.file else { return Ok(()) };
+        mosec_files::durable::write(file, &serde_json::to_vec(&self.images)?)
+            .with_context(|| format!("cannot write {}", file.display()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pipeline_keeps_its_current_and_previous_images_across_restarts() {
+        let dir = tempfile::tempdir().unwrap();
+        let [kept, deleted] = ["kept", "deleted"].map(|name| name.parse::<PipelineName>().unwrap());
+        let mut records = Records::load(Some(dir.path()));
+        for (reference, pipeline, revision) in [
+            ("first", &kept, 1),
+            ("second", &kept, 2),
+            ("second", &deleted, 5),
+            ("third", &kept, 3),
+            ("foreign", &deleted, 4),
+        ] {
+            if reference != "foreign" {
+                records.record_pull(reference).unwrap();
+            }
+            records
+                .record_use(reference, pipeline, Revision(revision))
+                .unwrap();
+        }
+        let records = Records::load(Some(dir.path()));
+        let unused = records.unused_beside(&["third".into()].into(), &[&kept].into());
+        assert_eq!(unused, [("first".into(), true), ("foreign".into(), false)]);
+        assert_eq!(
+            records.unused(&Topology::default()),
+            [],
+            "no topology has arrived yet"
+        );
+    }
+}
