@@ -135,7 +135,8 @@ def test_every_setting_reaches_the_specification(settings: Any, append: Any, bas
     for name in sorted(names):
         candidates = [values[name]] if name in values else RANDOM_VALUES.get(name)
         assert candidates, f"give `{name}` values in random_settings.py"
-        assert any(spec(**{name: value}) != spec() for value in candidates), (
+        needed = {"image": "app"} if random_settings.NEEDS.get(name) == "image" else {}
+        assert any(spec(**needed, **{name: value}) != spec(**needed) for value in candidates), (
             f"`{name}` does not reach the specification"
         )
 
