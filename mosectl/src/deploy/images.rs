@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use anyhow::anyhow;
 use mosec_cli::failure::{Failure, Result};
 use mosec_cli::terminal::{print_to_stderr, sanitize};
-use mosec_provision::model_files::registry::{Found, NotFound, find_digest, find_local_id};
+use mosec_provision::containers::registry::{Found, NotFound, find_digest, find_local_id};
 use mosec_provision::secrets::own_variable;
 use mosec_types::spec::{DEFAULT_REGISTRY, IMAGE_SECRET, ImageName};
 use mosec_types::{PipelineSpec, SecretName, StageSpec};

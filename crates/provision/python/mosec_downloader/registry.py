@@ -1,4 +1,4 @@
-"""Finds the digest of a tag for crates/provision/src/model_files/registry.rs. The output is a `Message` there."""
+"""Finds the digest of a tag for crates/provision/src/containers/registry.rs. The output is a `Message` there."""
 
 import hashlib
 import json

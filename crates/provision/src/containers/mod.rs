@@ -4,12 +4,14 @@
 //! - [`images`] provides an image, which it may have to [`pull`]. Its [`records`] decide when it is removed.
 //! - [`launch`] builds the options of `docker run`, which the process of the replica starts.
 //! - A [`container`] outlives its client, so its handle removes it. This file removes those that are left anyway.
+//! - [`registry`] finds the digest of a tag, with which `mosectl` pins an image.
 
 mod container;
 mod images;
 mod launch;
 mod pull;
 mod records;
+pub mod registry;
 mod runtime;
 
 use std::collections::BTreeMap;

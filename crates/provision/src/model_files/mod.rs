@@ -5,7 +5,6 @@
 //! - [`copies`] has a [`copy`] of the view for each revision, which its workers may change.
 //! - [`offline`] decides whether a stage may download other files, and explains the errors of one that may not.
 //! - [`downloader`] runs the program that fills and checks a view. `mosectl` uses it to find pins.
-//! - [`registry`] uses the same code to find the digest of an image for `mosectl`.
 //! - [`access`] selects the credentials that this program gets.
 //! - [`uploaded`] gets the files of a `path` from the control plane.
 //! - [`local`] replaces the store in `python server.py`, and keeps its downloads in the [`user_cache`].
@@ -16,7 +15,6 @@ mod copy;
 mod downloader;
 mod local;
 mod offline;
-pub mod registry;
 mod store;
 mod uploaded;
 mod user_cache;
