@@ -56,6 +56,13 @@ def test_workers_get_the_programs_and_variables_but_no_packages_of_the_node(node
     assert not (node.directory / "outside").exists()
 
 
+def test_the_packages_of_a_space_come_from_conda_forge(node):
+    node.write("packages.txt", "# For OpenCV\r\nlibgl1:amd64 tool=1:2.0-3\r\n", "utf-16")
+    output = node.serve(conda="packages.txt")
+    assert "using `libgl` instead of `libgl1`" in output and "conda-forge with these names: tool;" in output
+    assert node.ask("run('tool'), os.environ['GL']") == ["1", "1"]
+
+
 @pytest.mark.long
 def test_new_code_and_a_rollback_need_no_channel_cache_or_micromamba(node):
     node.serve(conda=["tool=1"])

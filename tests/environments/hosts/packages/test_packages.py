@@ -6,9 +6,12 @@ Needs uv on the PATH or in target/tools-venv.
 import contextlib
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -196,6 +199,66 @@ def test_pyproject_without_a_lock_file(node, indexes, tmp_path):
     write(tmp_path, {"pyproject.toml": PROJECT.format(special=indexes.url("special"))})
     write_wheel(tmp_path / "vendor", "local")
     assert node.deploy_manifest(tmp_path, "pyproject.toml")[0] == PROJECT_VALUES | {"leaf": "2"}
+
+
+@pip_is_long
+@pytest.mark.parametrize("kind", ["plain", "locked", pytest.param("package", marks=pytest.mark.long)])
+def test_extras_of_a_project(node, indexes, tmp_path, kind):
+    extras = """
+        [project.optional-dependencies]
+        Web_Server = ["tool", "built[more]"]
+        more = ["extra", "windows; sys_platform == 'win32'"]
+        unused = ["helper"]
+    """
+    text = '[project]\nname = "built"\nversion = "1"\nrequires-python = ">=3.11"\ndependencies = ["leaf<2"]\n' + extras
+    write(tmp_path, {"pyproject.toml": text + (BUILD_SYSTEM if kind == "package" else "")})
+    expected = {"leaf": "1", "tool": "1", "extra": "1"}
+    if kind == "locked":
+        variables = {"HOME": node.cluster.directory, "UV_DEFAULT_INDEX": indexes.url("mirror")}
+        subprocess.run([UV, "lock", "--python", sys.executable], cwd=tmp_path, env=variables, check=True)
+    elif kind == "package":
+        write(tmp_path, {"backend.py": BACKEND})
+        expected["built"] = "plain"
+    assert node.deploy_manifest(tmp_path, "pyproject.toml[web-server]")[0] == expected
+
+
+@pytest.mark.parametrize("node", ["uv"], indirect=True)
+def test_a_list_may_name_files_and_packages_with_dots(node, indexes, tmp_path):
+    write_wheel(indexes.directory / "private", "base_txt", module="windows.py")
+    write_wheel(indexes.directory / "private", "ruamel_yaml", module="remote.py")
+    write(tmp_path, {"base.txt": "\ufeffleaf  # a\r\n", "more/tools.in": "tool\r\n".encode("utf-16")})
+    values, _ = node.deploy_manifest(tmp_path, ["base.txt", "more/tools.in", "ruamel.yaml"])
+    assert values == {"leaf": "2", "tool": "1", "remote": "1"}
+
+
+@pip_is_long
+def test_the_status_has_the_step_of_an_installation(node, indexes, tmp_path, monkeypatch):
+    def wait_for(step):
+        pattern = re.compile(rf'"last_line": ?"{step}[a-z ]* \(\d+:\d\d\)"')
+        wait_until(lambda: pattern.search(node.mosectl("status", "--output=json")), step)
+
+    may_respond, gate = threading.Event(), tmp_path / "gate"
+    monkeypatch.setattr(indexes, "on_request", lambda: may_respond.wait(TIMEOUT))
+    waits = f"    while not os.path.exists({str(gate)!r}):\n        __import__('time').sleep(0.05)\n    name = "
+    hook = "def prepare_metadata_for_build_wheel(directory, config_settings=None):\n"
+    hook += "    os.mkdir(info := f'{directory}/built-1.dist-info')\n"
+    hook += "    open(f'{info}/METADATA', 'w').write('Metadata-Version: 2.1\\nName: built\\nVersion: 1\\n')\n"
+    hook += "    return 'built-1.dist-info'\n"
+    project = tmp_path / "project"
+    write(
+        project,
+        {"built/pyproject.toml": BUILD_SYSTEM, "built/backend.py": BACKEND.replace("    name = ", waits) + hook},
+    )
+    with ThreadPoolExecutor() as threads:
+        deployed = threads.submit(node.deploy_manifest, project, ["leaf", "./built"])
+        try:
+            wait_for("resolving")
+            may_respond.set()
+            wait_for("building built")
+        finally:
+            may_respond.set()
+            gate.touch()
+    assert deployed.result()[0] == {"leaf": "2", "built": "plain"}
 
 
 @pip_is_long
