@@ -82,7 +82,8 @@ fn basics() -> Vec<Setting> {
             .read_first()
             .show(|stage| {
                 let command = &stage.engine.as_ref()?.command;
-                (!command.is_empty()).then(|| Shown::plain(command))
+                // `None` would show the whole field `engine` of the specification.
+                Some(Shown::Plain(json!((!command.is_empty()).then_some(command))))
             }),
         Key::count("replicas")
             .with("maximum", MAX_REPLICAS)
