@@ -125,7 +125,7 @@ class Engine:
             Engine,
             self,
             without=("command", "strip"),
-            engine=self.command,
+            engine=self.command or None,
             # `max_replicas` requires this key. Its value is checked when the service starts.
             max_concurrency=None if self.max_concurrency is DEFAULT_CONCURRENCY else 1,
         )
