@@ -236,6 +236,7 @@ fn truss(dir: &Path, text: &str) -> Option<Starter> {
     let mut starter = image("a Truss", dir, "truss image build --tag", 8080);
     starter.note("Clients call /v1/models/model:predict.");
     starter.stage.set("health", "/v1/models/model");
+    starter.route = "/v1";
     let accelerator = config.text("resources.accelerator");
     if accelerator.is_some() || is_true(config.text("resources.use_gpu")) {
         let count = accelerator.and_then(|name| name.split_once(':')?.1.parse().ok());

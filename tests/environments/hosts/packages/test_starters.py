@@ -56,7 +56,7 @@ PROJECTS = {
     "truss": (
         {"config.yaml": "resources: {accelerator: 'A10G:2'}\n", "model/model.py": "def predict(): ..."},
         ".",
-        ["truss image build", "port: 8080", "gpus: 2"],
+        ["truss image build", "port: 8080", "gpus: 2", "{path: /v1}"],
     ),
 }
 
