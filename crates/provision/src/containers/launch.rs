@@ -114,7 +114,10 @@ impl Plan<'_> {
             options.push(format!("--shm-size={}", self.shared_bytes));
         }
         if needs.cpus > 0 {
-            options.push(format!("--cpus={}", f64::from(needs.cpus) / f64::from(WHOLE_CPU)));
+            // Docker refuses more than the host has, which a script may ask for on a small machine.
+            let of_host = std::thread::available_parallelism().map_or(f64::MAX, |count| count.get() as f64);
+            let cpus = f64::from(needs.cpus) / f64::from(WHOLE_CPU);
+            options.push(format!("--cpus={}", cpus.min(of_host)));
         }
         match runtime {
             Runtime::Docker if self.gpus.is_empty() => {}
@@ -187,7 +190,7 @@ mod tests {
 
     fn launch(runtime: Runtime, variables: &[(&str, &str)], gpus: &[&str]) -> Launch {
         let mut stage = StageSpec::with_engine("a", EngineSpec::new("--privileged"));
-        (stage.needs.cpus, stage.needs.memory) = (1500, 1 << 30);
+        (stage.needs.cpus, stage.needs.memory) = (500, 1 << 30);
         let plan = Plan {
             image: &Image {
                 reference: "app".into(),
@@ -212,7 +215,7 @@ mod tests {
         let asks_for_all = [(NVIDIA_DEVICES, "all")];
         let without = launch(Runtime::Docker, &asks_for_all, &[]);
         assert_eq!(without.env_file, "NVIDIA_VISIBLE_DEVICES=void\n");
-        let limits = "--memory=1073741824 --memory-swap=1073741824 --shm-size=1073741824 --cpus=1.5";
+        let limits = "--memory=1073741824 --memory-swap=1073741824 --shm-size=1073741824 --cpus=0.5";
         assert!(without.options.join(" ").ends_with(limits));
 
         let docker = launch(Runtime::Docker, &asks_for_all, &["0", "2"]);

@@ -25,12 +25,16 @@ impl PipelineSpec {
         if self.source.requirements.is_empty() || self.stages.len() > super::MAX_STAGES {
             return;
         }
-        let uses = self.stages.iter().flat_map(|stage| &stage.secrets);
+        // A stage with an image installs nothing.
+        let installing = self.stages.iter().filter(|stage| stage.image().is_none());
+        let uses = installing.flat_map(|stage| &stage.secrets);
         let uses = Vec::from_iter(uses.filter(|(variable, _)| SecretUse::is_for_installers(variable)));
         for (index, stage) in self.stages.iter().enumerate() {
             let is_missing =
                 |(variable, used): &&(&String, &SecretUse)| stage.secrets.get(*variable) != Some(used);
-            if let Some((variable, SecretUse { name, .. })) = uses.iter().find(is_missing) {
+            if stage.image().is_none()
+                && let Some((variable, SecretUse { name, .. })) = uses.iter().find(is_missing)
+            {
                 problems.check(false, &format!("stages[{index}].env"), || {
                     format!("expected the secret {name} in {variable}, because all stages install the same requirements: add it")
                 });
