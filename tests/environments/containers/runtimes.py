@@ -5,6 +5,7 @@ import json
 import os
 import shutil
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Self
 
@@ -147,11 +148,19 @@ class RecordingClient:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.path = f"{directory}:{PATH}"
-        #: While this file exists, pulls wait.
-        self.hold_pulls = directory / "hold-pulls"
         (directory / "calls").mkdir(parents=True)
         (directory / "real").symlink_to(shutil.which("docker") or "docker")
         shutil.copy(Path(__file__).parent / "recording-client", directory / "docker")
+
+    @contextlib.contextmanager
+    def holding(self, command: str) -> Iterator[None]:
+        """Lets the calls of a command such as `pull` wait until the end of the `with` block."""
+        file = self.directory / f"hold-{command}"
+        file.touch()
+        try:
+            yield
+        finally:
+            file.unlink()
 
     def arguments(self) -> list[str]:
         """Returns the arguments of all calls."""

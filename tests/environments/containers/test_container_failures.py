@@ -67,6 +67,13 @@ def test_another_kill_is_not_blamed_on_memory(cluster: Nodes, docker: Docker, re
     cluster.wait_for_containers(1)
 
 
+@pytest.mark.long
+def test_a_server_that_ignores_sigterm_is_removed(cluster: Nodes, docker: Docker, registry: Registry) -> None:
+    cluster.serve("app", registry.push("stubborn:1", "one"), env={"IGNORE_SIGTERM": "1"})
+    cluster.stop("agent-1")
+    assert not docker.ids()
+
+
 def test_a_node_that_has_the_image_needs_no_registry(cluster: Nodes, docker: Docker, registry: Registry) -> None:
     cluster.serve("app", registry.push("cached:1", "one"))
     registry.kill("registry")

@@ -14,6 +14,7 @@ from kit import call
 
 # The version of Landlock, or -1.
 LANDLOCK = ctypes.CDLL(None).syscall(444, None, 0, 1)
+HIDES_SOCKETS = 9
 SECRET = "made-up-value-of-a-secret"
 LINES = "made-up-first-line\nmade-up-second-line\n"
 
@@ -68,7 +69,7 @@ def test_arguments_are_no_flags_of_the_runtime(cluster: Nodes, image: str, tmp_p
     assert not container["Mounts"] and not [*tmp_path.iterdir()]
 
 
-def test_names_and_ports_cannot_carry_flags(cluster: Nodes, image: str, client: RecordingClient) -> None:
+def test_names_and_ports_cannot_carry_flags(cluster: Nodes, image: str) -> None:
     for name in ("--network=host", f"--network=host {image}", f"{image} --network=host", f"{image}\n-v", "dir:/x", ""):
         assert "image" in cluster.refusal("app", name)
     for port in (0, -1, 65536, f"0.0.0.0:{PORT}:{PORT}", f"{PORT}/udp", f"{PORT}-{PORT + 1}"):
@@ -178,10 +179,24 @@ def test_secrets_appear_only_in_their_container(cluster: Nodes, image: str, clie
 def test_an_isolated_worker_cannot_reach_the_runtime(docker: Docker, image: str, isolation: str) -> None:
     with Nodes(docker) as cluster:
         cluster.start(agents=0)
-        cluster.start_node(1, f"--isolation={isolation}")
+        agent = cluster.start_node(1, f"--isolation={isolation}")
+        if isolation == "required" and LANDLOCK < HIDES_SOCKETS:
+            assert "can reach the daemon" in agent.result(1)
+            return
         cluster.wait_until_ready()
         cluster.serve_worker("connect", "Connects")
         result = call(f"{cluster.url}/connect", str(docker.socket))
         assert result in ({"connected"} if isolation == "off" else {"EACCES", "EPERM", "ENOENT"})
         cluster.serve("app", image)
         assert cluster.version("app") == "one"
+
+
+@pytest.mark.long
+@pytest.mark.skipif(LANDLOCK < 2, reason="needs Landlock")
+def test_an_isolated_pipeline_cannot_borrow_the_private_image_of_another(docker: Docker, image: str) -> None:
+    with Nodes(docker) as cluster:
+        cluster.start(agents=0)
+        cluster.start_node(1, "--isolation=auto")
+        cluster.wait_until_ready()
+        cluster.serve("owner", image)
+        assert "image_secret" in cluster.refusal("other", image, image_secret=None)

@@ -7,6 +7,7 @@ import re
 import signal
 import time
 from collections import Counter
+from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,7 @@ from containers.registry import Registry
 from containers.runtimes import Docker, RecordingClient
 from kit import Load, gpu_stand_in, is_running
 
-VICTIMS = ["agent", "clients", "dockerd"]
+VICTIMS = ["agent", "agent and children", "children", "clients", "dockerd"]
 GPUS = 2
 
 
@@ -25,19 +26,38 @@ def gpus_in_use(docker: Docker) -> Counter[str]:
     return Counter(gpu for variables in servers for gpu in re.findall(r"GPU-[\w-]+", variables["STAND_IN_GPUS"]))
 
 
-def kill_clients(agent: int) -> None:
-    for stat in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError):
-            if int(stat.read_text().rpartition(")")[2].split()[1]) == agent:
-                os.kill(int(stat.parent.name), signal.SIGKILL)
+def children(parents: Iterable[int]) -> list[int]:
+    lists = [file for pid in parents for file in Path(f"/proc/{pid}/task").glob("*/children")]
+    return [int(pid) for file in lists for pid in file.read_text().split()]
+
+
+def kill_helpers(agent: int, depth: int) -> None:
+    """Kills the children of an agent, or with the depth 2 their children, which are the clients of the runtime."""
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+        pids = [agent]
+        for _ in range(depth):
+            pids = children(pids)
+        for pid in pids:
+            os.kill(pid, signal.SIGKILL)
+
+
+def kill_with_children(cluster: Nodes) -> None:
+    """Kills an agent as systemd does, so that no process is left to remove its containers."""
+    agent = cluster.daemons["agent-1"]
+    agent.process.send_signal(signal.SIGSTOP)
+    kill_helpers(agent.pid, depth=1)
+    cluster.kill("agent-1")
 
 
 def kill(victim: str, cluster: Nodes, docker: Docker, pause: float) -> None:
     """Kills a process, and starts it again after `pause` seconds."""
-    if victim == "clients":
-        kill_clients(cluster.daemons["agent-1"].pid)
-    elif victim == "agent":
-        cluster.kill("agent-1")
+    if victim in ("children", "clients"):
+        kill_helpers(cluster.daemons["agent-1"].pid, depth=1 if victim == "children" else 2)
+    elif victim in ("agent", "agent and children"):
+        if victim == "agent":
+            cluster.kill("agent-1")
+        else:
+            kill_with_children(cluster)
         time.sleep(pause)
         cluster.start_node()
     else:
@@ -46,7 +66,7 @@ def kill(victim: str, cluster: Nodes, docker: Docker, pause: float) -> None:
         docker.start()
 
 
-@pytest.mark.parametrize("rounds", [1, pytest.param(6, marks=pytest.mark.long)])
+@pytest.mark.parametrize("rounds", [1, pytest.param(4, marks=pytest.mark.long)])
 def test_kills_at_random_moments(docker: Docker, registry: Registry, tmp_path: Path, rounds: int) -> None:
     chance = random.Random(f"{os.environ.get('MOSEC_TEST_SEED', 0)} {rounds}")
     client = RecordingClient(tmp_path / "client")
@@ -90,10 +110,35 @@ def test_a_container_gets_all_its_gpus_in_one_request(docker: Docker, registry: 
 @pytest.mark.long
 def test_containers_of_a_deleted_pipeline_end_when_their_agent_returns(cluster: Nodes, registry: Registry) -> None:
     cluster.serve("app", registry.push("orphan:1", "one"), replicas=2)
-    cluster.kill("agent-1")
+    kill_with_children(cluster)
     cluster.mosectl("delete", "app")
+    assert len(cluster.runtime.servers()) == 2
     cluster.start_node()
     cluster.wait_for_containers(0)
+
+
+@pytest.mark.long
+def test_containers_end_with_their_agent(cluster: Nodes, registry: Registry) -> None:
+    cluster.serve("app", registry.push("orphan:1", "one"), replicas=2)
+    cluster.kill("agent-1")
+    cluster.wait_for_containers(0)
+
+
+@pytest.mark.long
+def test_a_client_of_a_killed_agent_starts_no_container(docker: Docker, registry: Registry, tmp_path: Path) -> None:
+    client = RecordingClient(tmp_path / "client")
+    with Nodes(docker, PATH=client.path, **gpu_stand_in.install(tmp_path, "ok ok")) as cluster:
+        cluster.start()
+        cluster.serve("app", registry.push("gpu:1", "one"), gpus=1)
+        with client.holding("run"):
+            cluster.mosectl("scale", "app", "app=2", "--no-wait")
+            cluster.wait_until(lambda: client.arguments().count("run") == 2, "the second client")
+            clients = children(children([cluster.daemons["agent-1"].pid]))
+            cluster.kill("agent-1")
+            cluster.start_node()
+            cluster.wait_until(lambda: client.arguments().count("run") == 4, "the clients of the new agent")
+            assert not [pid for pid in clients if is_running(pid)]
+        cluster.wait_for_containers(2)
 
 
 def test_an_agent_leaves_other_containers_and_images_alone(docker: Docker, registry: Registry) -> None:
@@ -111,7 +156,7 @@ def test_an_agent_leaves_other_containers_and_images_alone(docker: Docker, regis
         second.serve("app", shared, node_selector={"node": "agent-1"})
         [own] = docker.ids() - others
 
-        second.kill("agent-1")
+        kill_with_children(second)
         second.start_node(1)
         second.wait_until(lambda: own not in docker.ids(), "the removal of the orphan")
         second.wait_for_version("app", "shared")

@@ -26,7 +26,7 @@ def test_no_request_fails_during_an_update_a_rollback_and_a_drain(
         cluster.serve("shop", shop, replicas=2)
         cluster.serve("blog", blog, replicas=2)
         cluster.wait_for_containers(4)
-        assert fetch(f"{cluster.url}/", headers={"Host": "other.test"}).status == 404
+        assert cluster.version("other") == "MOSEC service"
         # Only the digest of the list suits the nodes of all processors.
         assert registry.digest(blog) in cluster.mosectl("describe", "blog")
 
@@ -117,18 +117,37 @@ def test_only_nodes_that_opt_in_run_images(docker: Docker, registry: Registry) -
 @pytest.mark.long
 def test_a_pull_is_a_phase_outside_of_the_start_timeout(docker: Docker, registry: Registry, tmp_path: Path) -> None:
     client = RecordingClient(tmp_path)
-    client.hold_pulls.touch()
     with Nodes(docker, PATH=client.path) as cluster, ThreadPoolExecutor() as threads:
-        cluster.start()
-        deployment = threads.submit(cluster.serve, "app", registry.push("slow:1", "slow"), start_timeout="8s")
 
-        def long_start() -> list[Any]:
+        def long_starts() -> list[Any]:
             return [each for each in cluster.replicas("app") if (each["start"] or {}).get("seconds", 0) > 9]
 
-        try:
-            [replica] = cluster.wait_until(long_start, "a start that has exceeded its timeout")
-        finally:
-            client.hold_pulls.unlink()
-        assert "image" in str(replica["start"]) and replica["failed_starts"] == 0
+        cluster.start()
+        with client.holding("pull"):
+            deployment = threads.submit(cluster.serve, "app", registry.push("slow:1", "slow"), start_timeout="8s")
+            [replica] = cluster.wait_until(long_starts, "a start that has exceeded its timeout")
+        assert "pulling" in replica["start"]["last_line"] and replica["failed_starts"] == 0
         deployment.result()
         assert cluster.version("app") == "slow"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["docker", "podman"])
+def test_a_node_removes_only_the_images_that_it_has_pulled_for_itself(
+    name: str, registry: Registry, request: pytest.FixtureRequest
+) -> None:
+    runtime = request.getfixturevalue(name)
+    earlier, later, own = images = [registry.push(f"{each}:1", each) for each in ("earlier", "later", "own")]
+    runtime.command("pull", earlier)
+    with Nodes(runtime) as cluster:
+        cluster.start()
+        for number, image in enumerate(images):
+            cluster.serve(f"app-{number}", image)
+        runtime.command("pull", later)
+        pinned = f"{own.removesuffix(':1')}@{registry.digest(own)}"
+        assert runtime.has_image(pinned)
+        for number in range(len(images)):
+            cluster.mosectl("delete", f"app-{number}")
+            cluster.wait_for_containers(len(images) - number - 1)
+        cluster.wait_until(lambda: not runtime.has_image(pinned), "the removal of the image")
+    assert runtime.has_image(earlier) and runtime.has_image(later)
