@@ -70,6 +70,8 @@ impl LocalNode {
         config.inherited_env = mosec_provision::inherited_env::InheritedEnv::All;
         if spec.stages.iter().any(|stage| stage.image().is_some()) {
             config.container_runtime = mosec_provision::containers::Runtime::find();
+            // It supervises the containers.
+            config.python = spec.source.python.clone().unwrap_or(config.python);
         }
         config.forward_grace = forward_grace;
         config.tracer.clone_from(&tracer);
