@@ -2,6 +2,7 @@
 
 import json
 import os
+import sys
 
 import pytest
 from kit import Cluster
@@ -112,3 +113,23 @@ def test_reports_show_the_pin_and_only_a_moved_tag_is_a_change(cluster, registry
     assert plan(cluster, manifest)[0]["changed"] is False
     registry.push("app", content="new")
     assert plan(cluster, manifest)[0]["changed"] is True
+
+
+def test_a_plan_has_the_whole_pin_and_the_keys_of_the_manifest(cluster, registry, tmp_path):
+    name, digest = f"{registry.address}/app", registry.push("app")
+    cluster.mosectl("secret", "set", "changed-pull", input=LOGIN)
+    engine = {"engine": f"{sys.executable} -m http.server {{port}} --bind 127.0.0.1", "health": "/"}
+    cluster.deploy(write(tmp_path / "old", engine, pipeline="changed"))
+    stage = {"image": name, "image_secret": "changed-pull", "health": "/"}
+    changes = plan(cluster, write(tmp_path / "new", stage, pipeline="changed"))[0]["changes"]
+    assert {line for line in changes if line.startswith(("+", "~ stages"))} == {
+        f'+ stages.a.image: "{name}@{digest}"',
+        "+ stages.a.image_secret: changed-pull",
+    }
+
+
+def test_the_manifest_of_a_script_has_the_keys_of_its_image(cluster, tmp_path):
+    stage = "server.append_engine(image='app:1', port=80, image_secret='pull')"
+    (tmp_path / "server.py").write_text(f"from mosec import Server\nserver = Server()\n{stage}\nserver.run()\n")
+    text = cluster.mosectl("manifest", tmp_path, "--name=p")
+    assert 'image: "app:1"\n    port: 80\n    image_secret: pull\n' in text and "env:" not in text
