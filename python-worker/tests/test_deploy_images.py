@@ -27,7 +27,8 @@ def cluster():
 def registry(cluster, tmp_path, monkeypatch):
     with serve(tmp_path / "registry") as registry:
         write_program(tmp_path / "registry/docker", "exit 1")
-        write_program(tmp_path / "registry/podman", f'[ "$6" = built ] && echo {LOCAL_HASH}')
+        images = f'built) echo "{LOCAL_HASH} []";; pulled) echo "{LOCAL_HASH} [docker.io/library/pulled@a]";;'
+        write_program(tmp_path / "registry/podman", f'case "$6" in {images} *) exit 1;; esac')
         env = registry.env | {"PATH": f"{tmp_path}/registry:{os.environ['PATH']}"}
         monkeypatch.setattr(cluster, "env", cluster.env | env)
         yield registry
@@ -68,14 +69,17 @@ def test_a_private_image_needs_a_login_here_and_a_secret_on_the_nodes(cluster, r
     assert LOGIN not in messages and ENCODED not in messages
 
 
-def test_a_local_image_is_used_only_if_the_default_registry_has_none(cluster, registry, tmp_path):
-    manifest = write(tmp_path, {"image": "built"})
+def test_a_local_image_is_used_if_it_was_built_here_or_the_default_registry_has_none(cluster, registry, tmp_path):
+    manifest = write(tmp_path, {"image": "pulled"})
     for env in ({}, {"https_proxy": f"socks4://{registry.address}"}):
         report, messages = plan(cluster, manifest, env=env)
-        assert report["images"][0]["image"] == f"built (local image sha256:{LOCAL_HASH})"
-        assert "only nodes that have the local image built can run it" in messages
-    digest = registry.push("library/built")
-    assert plan(cluster, manifest)[0]["images"][0]["image"] == f"built@{digest}"
+        assert report["images"][0]["image"] == f"pulled (local image sha256:{LOCAL_HASH})"
+        assert "only nodes that have the local image pulled can run it" in messages
+    digest = registry.push("library/pulled")
+    assert plan(cluster, manifest)[0]["images"][0]["image"] == f"pulled@{digest}"
+    registry.push("library/built")
+    report, _ = plan(cluster, write(tmp_path, {"image": "built"}))
+    assert report["images"][0]["image"] == f"built (local image sha256:{LOCAL_HASH})"
     assert "neither Docker nor Podman has" in plan(cluster, write(tmp_path, {"image": "other"}))[1]
 
 

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use anyhow::anyhow;
 use mosec_cli::failure::{Failure, Result};
 use mosec_cli::terminal::{print_to_stderr, sanitize};
-use mosec_provision::containers::registry::{Found, NotFound, find_digest, find_local_id};
+use mosec_provision::containers::registry::{Found, NotFound, find_digest, find_local_image};
 use mosec_provision::secrets::own_variable;
 use mosec_types::spec::{DEFAULT_REGISTRY, IMAGE_SECRET, ImageName};
 use mosec_types::{PipelineSpec, SecretName, StageSpec};
@@ -88,6 +88,14 @@ fn secret_of(stage: &StageSpec) -> Option<&SecretName> {
 async fn find_pin(python: &str, at: &str, name: &str, secret: Option<&SecretName>) -> Result<Pin> {
     let failure = |problem: &str| Failure::from(anyhow!("{at}: cannot pin {name}: {}", sanitize(problem)));
     let parts = ImageName::parse(name).map_err(failure)?;
+    let local = match parts.registry {
+        None | Some("localhost") => find_local_image(name).await,
+        Some(_) => None,
+    };
+    // A stranger may have an image with this name in the default registry.
+    if let Some(image) = local.as_ref().filter(|image| image.is_only_local) {
+        return Ok(pin_locally(at, name, &image.id, "it was built on this host"));
+    }
     let result = find_digest(python, &parts, secret).await.map_err(|problem| {
         failure(&problem).hint(format!(
             "mosectl needs Python 3.11 or later for this: set MOSEC_PYTHON, {OR_DIGEST}"
@@ -100,18 +108,18 @@ async fn find_pin(python: &str, at: &str, name: &str, secret: Option<&SecretName
         }
         Err(reason) => reason,
     };
-    // Podman lists the images that it has built below `localhost`.
-    if matches!(parts.registry, None | Some("localhost"))
-        && let Some(id) = find_local_id(name).await
-    {
-        print_to_stderr(&format!("pinned {name} to the local image {id}\n"));
-        print_warnings(&[format!(
-            "{at}: only nodes that have the local image {name} can run it: for other nodes, push it to a registry ({})",
-            reason.problem
-        )]);
-        return Ok(Pin::LocalId(id));
+    match local {
+        Some(image) => Ok(pin_locally(at, name, &image.id, &reason.problem)),
+        None => Err(failure(&reason.problem).hint(hint(&reason, &parts, secret))),
     }
-    Err(failure(&reason.problem).hint(hint(&reason, &parts, secret)))
+}
+
+fn pin_locally(at: &str, name: &str, id: &str, reason: &str) -> Pin {
+    print_to_stderr(&format!("pinned {name} to the local image {id}\n"));
+    print_warnings(&[format!(
+        "{at}: only nodes that have the local image {name} can run it: for other nodes, push it to a registry ({reason})"
+    )]);
+    Pin::LocalId(id.into())
 }
 
 fn hint(reason: &NotFound, name: &ImageName, secret: Option<&SecretName>) -> String {

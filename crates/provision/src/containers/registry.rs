@@ -79,18 +79,36 @@ pub async fn find_digest(
     }
 }
 
-/// Returns the ID of an image, if Docker or Podman has it on this host.
-pub async fn find_local_id(name: &str) -> Option<String> {
+/// An image that Docker or Podman has on this host.
+pub struct LocalImage {
+    pub id: String,
+    /// Whether it has certainly never been in a registry.
+    pub is_only_local: bool,
+}
+
+pub async fn find_local_image(name: &str) -> Option<LocalImage> {
     for runtime in CONTAINER_RUNTIMES {
         let mut command = Command::new(runtime);
-        command.args(["image", "inspect", "--format", "{{.Id}}", "--", name]);
+        command.args([
+            "image",
+            "inspect",
+            "--format",
+            "{{.Id}} {{.RepoDigests}}",
+            "--",
+            name,
+        ]);
         let Ok(result) = run_program(&mut command, RUNTIME_TIMEOUT).await else {
             continue;
         };
-        // Podman omits the algorithm.
-        let hash = result.stdout.trim().trim_start_matches("sha256:");
+        let (id, digests) = result.stdout.trim().split_once(' ').unwrap_or_default();
+        // Podman omits the algorithm, and lists the images that it has built below `localhost`.
+        let hash = id.trim_start_matches("sha256:");
+        let mut digests = digests.trim_matches(['[', ']']).split_whitespace();
         if result.status.success() && hash.len() == 64 && hash.bytes().all(|it| it.is_ascii_hexdigit()) {
-            return Some(format!("sha256:{hash}"));
+            return Some(LocalImage {
+                id: format!("sha256:{hash}"),
+                is_only_local: digests.all(|digest| digest.starts_with("localhost/")),
+            });
         }
     }
     None
