@@ -7,6 +7,8 @@ REFERENCE := target/reference-venv
 LLAMA := target/llama-env
 TENSORS := target/tensors-venv
 TRITON := target/triton-venv
+# The contents of the images that test recipes.
+IMAGE_PACKAGES := $(patsubst %,target/%-venv/.installed,cog kserve sagemaker truss)
 
 PIP_INSTALL := pip install --quiet --disable-pip-version-check --no-deps
 UV_INSTALL := $(TOOLS)/bin/uv pip install --quiet --no-deps
@@ -42,7 +44,7 @@ $(TOOLS)/.installed: requirements/tools.txt
 # tests/ecosystem/compat starts hundreds of processes that may not save bytecode.
 $(REFERENCE)/.installed: UV_INSTALL += --compile-bytecode
 # Installing pip takes seconds, and no agent runs it in these environments.
-$(REFERENCE)/.installed $(patsubst %,target/%-venv/.installed,clients docs recipes tensors triton): VENV_OPTIONS := --without-pip
+$(REFERENCE)/.installed $(IMAGE_PACKAGES) $(patsubst %,target/%-venv/.installed,clients docs recipes tensors triton): VENV_OPTIONS := --without-pip
 
 target/newest-venv/.installed: target/python-env/.installed
 target/newest-venv/.installed: VENV_PYTHON := target/python-env/bin/python
