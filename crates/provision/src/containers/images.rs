@@ -62,7 +62,15 @@ impl Containers {
                 // The pull may still finish if the agent stops.
                 self.records.lock().record_pull(&reference)?;
             }
-            pull(self.runtime, image, secrets, self.is_isolated, progress).await?;
+            pull(
+                self.runtime,
+                image,
+                secrets,
+                self.is_isolated,
+                found.is_some(),
+                progress,
+            )
+            .await?;
             found = inspect().await?;
         }
         let found = found.with_context(|| format!("the image {name} was removed after its download"))?;

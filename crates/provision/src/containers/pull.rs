@@ -1,5 +1,6 @@
 //! Pulls an image with the credentials of its stage, and reports the progress.
 
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -21,12 +22,14 @@ const HUB_LOGIN_HOST: &str = "index.docker.io";
 /// Longest time without output. Runtimes print nothing during the transfer of a layer, which can have many gigabytes.
 const SILENCE_LIMIT: Duration = Duration::from_secs(2 * 60 * 60);
 
-/// Without `image_secret`, the runtime uses the login of this node, unless the pipeline `is_isolated`.
+/// Without `image_secret`, the runtime uses the login of this node, unless the pipeline `is_isolated`. If the image
+/// `is_cached`, this only proves that the registry gives it to the pipeline.
 pub(super) async fn pull(
     runtime: Runtime,
     image: &ImageSpec,
     secrets: &StageSecrets,
     is_isolated: bool,
+    is_cached: bool,
     progress: &watch::Sender<String>,
 ) -> anyhow::Result<()> {
     let name = ImageName::parse(&image.name).map_err(anyhow::Error::msg)?;
@@ -36,7 +39,14 @@ pub(super) async fn pull(
         false => format!("{registry}/{}:{}", name.path, name.tag.unwrap_or("latest")),
     };
     let mut command = runtime.command();
-    command.args(["pull", &reference]);
+    // Docker's `pull` does not ask the registry for a digest that it has.
+    if is_cached && runtime == Runtime::Docker {
+        command.args(["manifest", "inspect"]);
+        command.args(is_loopback(registry).then_some("--insecure"));
+    } else {
+        command.arg("pull");
+    }
+    command.arg(&reference);
 
     // The directory of secrets is usually in memory, and the next agent removes it after a crash.
     let files = secrets.for_process()?;
@@ -60,7 +70,7 @@ pub(super) async fn pull(
         return Ok(());
     };
     let reason = files.mask.text(error.to_string());
-    let is_denied = ["unauthorized", "denied", "auth"]
+    let is_denied = ["denied", "auth", "no such manifest"]
         .iter()
         .any(|word| reason.contains(word));
     let hint = match (is_denied, login) {
@@ -69,6 +79,12 @@ pub(super) async fn pull(
         (true, Some(_)) => "; help: check the name, and the value of `image_secret`",
     };
     bail!("cannot pull {}: {reason}{hint}", image.name)
+}
+
+/// Returns whether Docker accepts plain HTTP from a registry without a setting.
+fn is_loopback(registry: &str) -> bool {
+    let host = registry.split_once(':').map_or(registry, |(host, _)| host);
+    host == "localhost" || host.parse().is_ok_and(|ip: Ipv4Addr| ip.is_loopback())
 }
 
 /// Returns the file that `docker login` would write.
