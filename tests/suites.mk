@@ -153,7 +153,7 @@ test-loom: ## model-check the shared-memory ring
 	  --config profile.release.package.mosec-types.opt-level=0 -- $(SKIP_LONG) loom
 
 test-containers: wheel-dev $(if $(FULL),$(IMAGE_PACKAGES)) ## test container images as engines (needs root, and what .ci/docker installs)
-	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/environments/containers
+	$(BIN)/$(PYTEST) $(PARALLEL) 3 tests/environments/containers
 
 test-compose: image-files target/compose-env/.installed ## test the cluster of docker-compose.yml (needs Docker and the base images)
 	$(BIN)/$(PYTEST) tests/environments/compose

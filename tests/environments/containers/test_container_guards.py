@@ -113,6 +113,7 @@ def test_a_line_break_in_a_secret_copies_no_variable_of_the_agent(cluster: Nodes
     assert "secret_file" in error and "made-up-line" not in error, error
 
 
+@pytest.mark.long
 def test_variables_select_no_gpus_and_no_mounts(cluster: Nodes, image: str, tmp_path: Path) -> None:
     """NVIDIA's runtime reads the first variable, and the agent sets the second one for model files."""
     for name, value in {"NVIDIA_VISIBLE_DEVICES": "all", "MOSEC_MODEL_DIR": str(tmp_path)}.items():
@@ -126,7 +127,7 @@ def test_variables_select_no_gpus_and_no_mounts(cluster: Nodes, image: str, tmp_
         assert variables["NVIDIA_VISIBLE_DEVICES"] in ("void", "none") and not only_container(cluster)["Mounts"]
 
 
-def test_model_files_mount_only_the_copy_of_the_node(cluster: Nodes, image: str, tmp_path: Path) -> None:
+def test_model_files_mount_only_the_copy_of_the_node(cluster: Nodes, image: str) -> None:
     name = 'weights,readonly=false,"target=x":rw'
     manifest = cluster.manifest("app", image, model_files={"path": name})
     (manifest["source"] / name).write_text("cat dog")
@@ -138,9 +139,11 @@ def test_model_files_mount_only_the_copy_of_the_node(cluster: Nodes, image: str,
         cluster.runtime.command("exec", container["Id"], "cat", f"{variables['MOSEC_MODEL_DIR']}/{name}") == "cat dog"
     )
 
-    # A path outside of the source is either refused or uploaded.
+
+@pytest.mark.long
+def test_model_files_outside_of_the_source_are_refused_or_uploaded(cluster: Nodes, image: str, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("outside")
-    (manifest["source"] / "link").symlink_to(tmp_path)
+    (cluster.manifest("app", image)["source"] / "link").symlink_to(tmp_path)
     for path in (str(tmp_path), f"../../../..{tmp_path}", "link"):
         cluster.deploy(cluster.manifest("app", image, model_files={"path": path}), status=None)
         sources = [Path(mount["Source"]).resolve() for each in cluster.runtime.containers() for mount in each["Mounts"]]

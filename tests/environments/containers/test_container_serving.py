@@ -103,14 +103,14 @@ def test_keys_jobs_and_scaling_to_zero(cluster: Nodes, registry: Registry) -> No
 @pytest.mark.long
 def test_only_nodes_that_opt_in_run_images(docker: Docker, registry: Registry) -> None:
     image = registry.push("opt-in:1", "one")
-    with Nodes(docker) as cluster:
+    with Nodes(docker) as cluster, ThreadPoolExecutor() as threads:
         cluster.start(agents=0)
         cluster.start_agent(1)
         cluster.wait_until_ready()
-        assert "--containers" in cluster.refusal("app", image)
+        deployment = threads.submit(cluster.serve, "app", image, replicas=2)
+        cluster.wait_until(lambda: "--containers" in cluster.mosectl("status"), "the reason in the status")
         cluster.start_node(2)
-        cluster.wait_until_ready()
-        cluster.serve("app", image, replicas=2)
+        deployment.result()
         assert [each["node"] for each in cluster.replicas("app")] == ["agent-2"] * 2
 
 
