@@ -5,7 +5,7 @@ import json
 import shlex
 import shutil
 import wave
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -31,9 +31,11 @@ def copy_app(cluster: Cluster, name: str) -> Path:
     return shutil.copytree(Path(__file__).parent / "apps" / name, cluster.directory / name)
 
 
-def deploy(cluster: Cluster, heading: str, project: Path) -> None:
-    """Adds the files of a recipe to a project, and runs its one command."""
+def deploy(cluster: Cluster, heading: str, project: Path, changes: Mapping[str, str] = {}) -> None:
+    """Adds the files of a recipe to a project, and runs its one command. `changes` replaces texts in these files."""
     for name, text in new_files(heading).items():
+        for old, new in changes.items():
+            text = text.replace(old, new)
         with (project / name).open("x") as file:
             file.write(text)
     [command] = _commands(RECIPES[heading]) or _commands(find_code(INTRODUCTION))

@@ -7,6 +7,7 @@ import sys
 import sysconfig
 import uuid
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import bentoml
 import fastmcp
@@ -20,6 +21,10 @@ from recipe_steps import copy_app, deploy, get, post, python_of, visit_both_repl
 
 JSON = {"content-type": "application/json", "accept": "application/json, text/event-stream"}
 HOST = {"host": "tools.example.com"}
+GRADIO_BELOW_PREFIX = {
+    "{host: demo.example.com, path: /}": "{path: /demo, strip: /demo}",
+    "env: {": "env: {GRADIO_ROOT_PATH: /demo, ",
+}
 HELLO = {"protocolVersion": "2025-06-18", "capabilities": {}, "clientInfo": {"name": "test", "version": "1"}}
 
 
@@ -62,8 +67,12 @@ def test_bentoml_runs_ffmpeg_for_requests_tasks_and_the_playground(cluster, page
 
 
 @pytest.mark.long
-def test_gradio_keeps_the_state_of_browsers_and_clients(cluster, page):
-    deploy(cluster, "Gradio", copy_app(cluster, "notes"))
+@pytest.mark.parametrize("prefix", ["", "/demo"])
+def test_gradio_keeps_the_state_of_browsers_and_clients(cluster, page, prefix):
+    # Browsers and clients send the address of the gateways as the host.
+    changes = GRADIO_BELOW_PREFIX if prefix else {"demo.example.com": urlsplit(cluster.url).hostname}
+    deploy(cluster, "Gradio and its Spaces", copy_app(cluster, "notes"), changes)
+    assert fetch(f"{cluster.url}/config", headers=HOST).status == 404
     note = cluster.directory / "note.txt"
     note.write_text("hello")
 
@@ -72,7 +81,7 @@ def test_gradio_keeps_the_state_of_browsers_and_clients(cluster, page):
         page.open("about:blank")
         page.driver.execute_cdp_cmd("Network.clearBrowserCookies", {})
         page.driver.execute_cdp_cmd("Network.setUserAgentOverride", {"userAgent": f"Mozilla/5.0 {uuid.uuid4()}"})
-        page.open(f"{url}/demo")
+        page.open(url + prefix)
         word, words, pid = (page.find(f"#{name} textarea, #{name} input") for name in ("word", "words", "pid"))
         word.send_keys("a")
         for count in range(1, 7):
@@ -82,7 +91,7 @@ def test_gradio_keeps_the_state_of_browsers_and_clients(cluster, page):
 
     def call(url, _other):
         options = {"httpx_kwargs": {"timeout": TIMEOUT}, "download_files": cluster.directory, "verbose": False}
-        with contextlib.closing(gradio_client.Client(f"{url}/demo", analytics_enabled=False, **options)) as client:
+        with contextlib.closing(gradio_client.Client(url + prefix, analytics_enabled=False, **options)) as client:
             words, pid = [client.predict(word, api_name="/add") for word in "abcdef"][-1]
             assert words == "abcdef"
             assert Path(client.predict(gradio_client.handle_file(note), api_name="/copy")).read_text() == "hello"

@@ -29,7 +29,7 @@ from websockets.sync.client import connect
 def test_recipes_are_short():
     files = {heading: "".join(new_files(heading).values()) for heading in RECIPES}
     lines = {heading: sum(map(bool, text.splitlines())) for heading, text in files.items() if text}
-    assert len(lines) == 9 and max(lines.values()) <= MAX_NEW_LINES, lines
+    assert len(lines) == 15 and max(lines.values()) <= MAX_NEW_LINES, lines
 
 
 def test_a_mosec_script(cluster):
@@ -37,6 +37,21 @@ def test_a_mosec_script(cluster):
     deploy(cluster, "A MOSEC script", copy_app(cluster, "loudness"))
     for url in cluster.urls:
         assert fetch_text(f"{url}/inference", struct.pack("<3h", 1, -7, 3)) == "7"
+
+
+@pytest.mark.long
+def test_a_handler_of_inference_endpoints_has_the_root_of_its_host(cluster):
+    deploy(cluster, "A handler of Inference Endpoints", copy_app(cluster, "endpoint"))
+    host = {"host": "endpoint.example.com"}
+
+    def visit(url, _other):
+        response = post(url, json={"inputs": [1, 2], "parameters": {"factor": 3}}, headers=host)
+        assert response.headers["content-type"] == "application/json" and response.json()["scores"] == [3, 6]
+        return response.json()["pid"]
+
+    visit_both_replicas(cluster, visit)
+    assert fetch(cluster.url, b"{", host | {"content-type": "application/json"}).status == 422
+    assert fetch(cluster.url, b"{}").status in (404, 405)
 
 
 def test_an_app_with_models_keeps_its_other_paths(cluster):

@@ -1,0 +1,2 @@
+model_name: shout
+python_version: py311
