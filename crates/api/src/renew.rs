@@ -117,6 +117,7 @@ pub fn renew_periodically(
             jitter: rand::rng().random(),
             renewal_pause: Pause::begin(Duration::ZERO),
             next_recovery: Instant::now(),
+            next_token_use: Instant::now(),
             client,
             identity,
             source,
@@ -136,6 +137,8 @@ struct Renewer {
     renewal_pause: Pause,
     /// The earliest time for the next attempt. It does not depend on the wall clock, which may be the problem.
     next_recovery: Instant,
+    /// The earliest time at which such an attempt presents the join token.
+    next_token_use: Instant,
 }
 
 /// Ends when either clock has advanced by its length. The wall clock may be set back, and the monotonic one stands still
@@ -188,7 +191,7 @@ impl Renewer {
     async fn recover_if_out_of_date(&mut self) {
         let current = self.identity.current();
         let Err(problem) = current.validity().check(SystemTime::now()) else {
-            self.next_recovery = Instant::now();
+            (self.next_recovery, self.next_token_use) = (Instant::now(), Instant::now());
             return;
         };
         if Instant::now() < self.next_recovery {
@@ -199,8 +202,12 @@ impl Renewer {
                 (self.renewal_pause, self.saved_ca_pem) = (Pause::begin(Duration::ZERO), None);
                 match self.identity.current().validity().check(SystemTime::now()) {
                     Ok(()) => Duration::ZERO,
-                    // The clock of this host is wrong, and more joins would only use up the token.
-                    Err(_) => MAX_PAUSE,
+                    // A clock is wrong, and more joins would only use up the token. Attempts without it go on, because
+                    // it may be a member's clock, and because they keep this process in the status.
+                    Err(_) => {
+                        self.next_token_use = Instant::now() + MAX_PAUSE;
+                        RECOVERY_PAUSE
+                    }
                 }
             }
             Err(error) => {
@@ -227,7 +234,9 @@ impl Renewer {
                 name: Some(current.name()),
                 fallback_name: None,
             };
-            next = rejoin(&target, self.source.token.as_deref(), &next, problem).await?;
+            let token = self.source.token.as_deref();
+            let token = token.filter(|_| self.next_token_use <= Instant::now());
+            next = rejoin(&target, token, &next, problem).await?;
         }
         Ok(self.identity.replace(next)?)
     }

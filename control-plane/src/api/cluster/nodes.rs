@@ -30,16 +30,17 @@ pub(crate) async fn register(
     request: Request<proto::RegisterNodeRequest>,
 ) -> Result<Response<proto::RegisterNodeResponse>, Status> {
     let command = parse_registration(request.get_ref())?;
+    let node = parse_node(&request.get_ref().id)?;
+    let incarnation = Incarnation(request.get_ref().incarnation);
     let (allowed_node, host) = (access::allowed_node(&request), sender_host(&request));
     let ended = request.get_ref().ended_incarnation.map(Incarnation);
     let register = async {
-        if let Command::RegisterNode { id, incarnation, .. } = &command {
-            access::check_node(allowed_node.as_ref(), id)?;
-            if !api.has_only_local_agents {
-                reject_copy(api, id, *incarnation, ended, &host).await?;
-            }
+        access::check_node(allowed_node.as_ref(), &node)?;
+        if !api.has_only_local_agents {
+            reject_copy(api, &node, incarnation, ended, &host).await?;
         }
         let version = version_of(check_reply(api.handle.register(command).await?)?)?;
+        (api.leadership).modify(|state| state.hosts.forget_copy(node.as_str(), incarnation));
         Ok(proto::RegisterNodeResponse { version })
     };
     api.respond_or_forward::<proto::RegisterNodeRequest>(register.await, request)
@@ -70,8 +71,11 @@ async fn reject_copy(
             Some(Liveness::Stopped) => return Ok(()),
             Some(Liveness::Running) => {
                 tracing::warn!(%node, host, "ignoring a copy of an agent: stop it");
-                (api.leadership)
-                    .modify(|state| state.hosts.record_copy(Role::Agent, node.as_str(), host, now));
+                (api.leadership).modify(|state| {
+                    state
+                        .hosts
+                        .record_copy(Role::Agent, node.as_str(), host, Some(incarnation), now)
+                });
                 return Err(Status::already_exists(format!("another agent runs as node {node}")).into());
             }
             Some(Liveness::Unknown) if is_waiting => {}

@@ -73,7 +73,7 @@ pub(crate) async fn join(
         match readmit::without_token(api, previous).await {
             Ok(next) => {
                 tracing::info!(peer = %previous.peer(), "renewed an out-of-date certificate");
-                return signer.sign(&signing, &next.claims(), signer.validity());
+                return signer.sign(&signing, &next.claims(), signer.validity(api).await);
             }
             Err(status) if message.token.is_empty() => return Err(status),
             Err(_) => {}
@@ -101,7 +101,7 @@ pub(crate) async fn join(
         Some(certificate) => parse_certificate(certificate)?.claims(),
         None => Claims::new(peer, SystemTime::now()),
     };
-    signer.sign(&signing, &claims, signer.validity())
+    signer.sign(&signing, &claims, signer.validity(api).await)
 }
 
 /// Records one use of a token in the log.

@@ -31,7 +31,7 @@ pub(crate) async fn renew(
         request.get_mut().certificate = Some(certificate_message(&old));
         return api.forward_to_issuer(request).await;
     };
-    let validity = signer.validity();
+    let validity = signer.validity(api).await;
     let new = CertificateRecord {
         renewals: old.renewals.saturating_add(1),
         key: signing.key_hash(),

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
 use crate::api::forward::is_forwarded;
+use crate::api::reports::hosts::ask_cluster_time;
 use crate::api::{Api, invalid};
 
 /// Maximum length of signing requests, which callers without a certificate can send.
@@ -37,9 +38,19 @@ impl Signer<'_> {
         })
     }
 
-    /// Returns the validity of a certificate that is issued now.
-    pub(super) fn validity(&self) -> Validity {
-        Validity::issued_at(SystemTime::now(), self.cert_ttl)
+    /// Returns the validity of a certificate that is issued now, by the time of the cluster (ADR 101).
+    pub(super) async fn validity(&self, api: &Api) -> Validity {
+        let cluster_time = ask_cluster_time(api).await;
+        let own = Validity::issued_at(SystemTime::now(), self.cert_ttl);
+        // Hosts that reject the certificate of this member are no measure for it.
+        let of_member = self.identity.current().validity();
+        let Some(now) = cluster_time.filter(|&time| of_member.check(time).is_ok()) else {
+            return own;
+        };
+        let mut validity = Validity::issued_at(now, self.cert_ttl);
+        // This member must accept the certificate too, even if its clock is behind.
+        validity.not_before = validity.not_before.min(own.not_before);
+        validity
     }
 
     pub(super) fn sign(

@@ -1,6 +1,6 @@
 //! The health of hosts: members report theirs to the leader, which adds those of gateways and agents (ADR 101).
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use mosec_api::proto;
 use mosec_scheduler::expiry::{Expiry, expiries};
@@ -57,18 +57,30 @@ pub(crate) async fn report_locked_out(api: &Api, certificate: &Certificate, cloc
     let _ = tokio::time::timeout(REPORT_INTERVAL, send_report(api, &report, Some(locked_out))).await;
 }
 
-async fn send_report(api: &Api, report: &HostReport, locked_out: Option<proto::LockedOut>) {
+/// Returns the time of the cluster on any member, or `None` if no leader tells it soon.
+pub(crate) async fn ask_cluster_time(api: &Api) -> Option<SystemTime> {
+    let report = api.host.report();
+    let response = tokio::time::timeout(REPORT_INTERVAL, send_report(api, &report, None)).await;
+    SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(response.ok()??))
+}
+
+/// Returns the time of the cluster, if the leader responds.
+async fn send_report(api: &Api, report: &HostReport, locked_out: Option<proto::LockedOut>) -> Option<u64> {
     // Leaders of earlier releases do not know the call, and would log each attempt.
     if api.model.borrow().format < SIXTH && api.handle.leading_term().is_none() {
-        return;
+        return None;
     }
     let request = proto::ReportHostRequest {
         member: api.handle.member,
         host: Some(report.into()),
         locked_out,
     };
-    if let Err(status) = api.report_host(Request::new(request)).await {
-        tracing::debug!(%status, "cannot report this host to the leader");
+    match api.report_host(Request::new(request)).await {
+        Ok(response) => response.into_inner().clock_unix_ms,
+        Err(status) => {
+            tracing::debug!(%status, "cannot report this host to the leader");
+            None
+        }
     }
 }
 
@@ -94,7 +106,9 @@ pub(crate) async fn record(
         }
     };
     recorded.ok_or_else(|| Failure::NotLeader(api.handle.leader()))?;
-    Ok(proto::ReportHostResponse {})
+    Ok(proto::ReportHostResponse {
+        clock_unix_ms: Some(cluster_time(api)),
+    })
 }
 
 /// Returns the time for dates that other hosts compare with their clocks.

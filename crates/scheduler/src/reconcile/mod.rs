@@ -213,7 +213,8 @@ impl LeaderState {
             self.gateways.remove_run(&name, &run);
         } else if let Some(build) = &report.build {
             if self.gateways.has_copy(&name, &run) {
-                self.hosts.record_copy(Role::Gateway, &name, &report.host, now);
+                self.hosts
+                    .record_copy(Role::Gateway, &name, &report.host, None, now);
             }
             self.gateways
                 .record_report(&name, &run, build, report.missing_features, now);

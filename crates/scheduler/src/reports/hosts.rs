@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use mosec_tls::Role;
+use mosec_types::Incarnation;
 use mosec_types::host::{Disk, HostReport};
 use mosec_types::units::to_millis;
 
@@ -33,8 +34,15 @@ struct Reports {
     disks: Vec<Disk>,
     /// The start of a certificate that it takes for out of date, and when that report has arrived.
     valid_from: Option<(u64, Instant)>,
-    /// The hosts on which a second process with the name may run, and until when they are shown.
-    copy_hosts: BTreeMap<String, Instant>,
+    /// The hosts on which a second process with the name may run.
+    copy_hosts: BTreeMap<String, SeenCopy>,
+}
+
+#[derive(Debug)]
+struct SeenCopy {
+    /// The run of an agent that was refused.
+    run: Option<Incarnation>,
+    shown_until: Instant,
 }
 
 /// The hosts at one moment.
@@ -103,7 +111,14 @@ impl Hosts {
     }
 
     /// Records that the process on `host` has the name of another one that runs.
-    pub fn record_copy(&mut self, role: Role, name: &str, host: &str, now: Instant) {
+    pub fn record_copy(
+        &mut self,
+        role: Role,
+        name: &str,
+        host: &str,
+        run: Option<Incarnation>,
+        now: Instant,
+    ) {
         let Some(reports) = self.0.get_mut(&(role, name.to_owned())) else {
             return;
         };
@@ -114,9 +129,19 @@ impl Hosts {
         };
         reports
             .copy_hosts
-            .retain(|known, until| now < *until && known != host);
+            .retain(|known, copy| now < copy.shown_until && known != host);
         if reports.copy_hosts.len() < MAX_COPY_HOSTS {
-            reports.copy_hosts.insert(host.to_owned(), now + ttl);
+            let shown_until = now + ttl;
+            reports
+                .copy_hosts
+                .insert(host.to_owned(), SeenCopy { run, shown_until });
+        }
+    }
+
+    /// Records that a run of an agent has got its node. If it was refused before, it is no longer a copy.
+    pub fn forget_copy(&mut self, node: &str, run: Incarnation) {
+        if let Some(reports) = self.0.get_mut(&(Role::Agent, node.to_owned())) {
+            reports.copy_hosts.retain(|_, copy| copy.run != Some(run));
         }
     }
 
@@ -152,7 +177,7 @@ impl Reports {
     }
 
     fn copy_hosts(&self, now: Instant) -> Vec<String> {
-        let recent = self.copy_hosts.iter().filter(|&(_, &until)| now < until);
+        let recent = self.copy_hosts.iter().filter(|(_, copy)| now < copy.shown_until);
         recent.map(|(host, _)| host.clone()).collect()
     }
 

@@ -100,7 +100,9 @@ pub enum Refusal {
     TooManyReplicas { found: u64, most: u64 },
     #[error("there is no node {0}")]
     UnknownNode(NodeId),
-    #[error("node {node} is {health} and has {replicas} replicas: drain it and stop its agent first")]
+    #[error(
+        "node {node} is {health} and has {replicas} replicas: drain it and stop its agent first, which the cluster may take a few seconds to notice"
+    )]
     NodeInUse {
         node: NodeId,
         health: String,
@@ -166,7 +168,7 @@ pub enum TokenProblem {
     WrongSecret,
     #[error("was revoked by {by:?}")]
     Revoked { by: String },
-    #[error("expired {ago_s} s ago")]
+    #[error("expired {} ago", crate::expiry::describe_time(ago_s.saturating_mul(1000)))]
     Expired {
         // The stored state uses this name, although the unit is seconds.
         #[serde(rename = "ago_ms", alias = "ago_s")]

@@ -1,8 +1,9 @@
 //! The clocks and disks of hosts, and the warnings about them and about identities that expire.
 
 use mosec_api::proto;
-use mosec_cli::format::{count, format_size};
+use mosec_cli::format::format_size;
 use mosec_cli::terminal::sanitize;
+use mosec_scheduler::expiry::describe_time;
 use mosec_types::host::{Disk, DiskState};
 use serde::Serialize;
 
@@ -120,7 +121,7 @@ fn of_clock(host: &proto::HostStatus) -> Option<Warning> {
 fn of_early_certificate(host: &proto::HostStatus) -> Option<Warning> {
     host.has_early_certificate.then(|| {
         let message = format!(
-            "the certificate of {} was renewed while a clock was ahead, and is not valid yet: run `mosectl ca renew`",
+            "the certificate of {} was issued while a clock was ahead, and is not valid yet: run `mosectl ca renew`",
             describe(&host.role, &host.name),
         );
         Warning::new("clock", &host.role, &host.name, &message)
@@ -223,14 +224,6 @@ fn describe(role: &str, name: &str) -> String {
 fn describe_offset(millis: u64, is_ahead: bool) -> String {
     let direction = if is_ahead { "ahead of" } else { "behind" };
     format!("{} {direction}", describe_time(millis))
-}
-
-/// Rounds a time to the largest unit of which it has about two or more.
-fn describe_time(millis: u64) -> String {
-    let units = [(86_400_000, "day"), (3_600_000, "hour"), (60_000, "minute")];
-    let suitable = units.into_iter().find(|&(unit, _)| millis >= unit * 19 / 10);
-    let (unit, name) = suitable.unwrap_or((1000, "second"));
-    count(millis.saturating_add(unit / 2) / unit, name)
 }
 
 #[cfg(test)]

@@ -38,6 +38,18 @@ def test_copies_are_named_and_disturb_no_request() -> None:
         wait_for_warnings(cluster, "copy agent agent-1")
 
 
+def test_a_copy_that_gets_the_node_is_no_longer_named() -> None:
+    with Cluster() as cluster:
+        cluster.start(gateways=0)
+        cluster.wait_until(lambda: any(it["role"] == "agent" for it in cluster.status()["hosts"]), "a report")
+        copy = start_copy_of_agent(cluster)
+        wait_for_warnings(cluster, "copy agent agent-1")
+        cluster.kill("agent-1")
+        copy.wait_for_log("node registered")
+        wait_for_warnings(cluster)
+        assert "a few seconds to notice" in cluster.run_mosectl("node", "remove", "agent-1", status=1).stderr
+
+
 def test_a_copy_that_reaches_a_new_leader_first_does_not_get_the_node() -> None:
     with Cluster() as cluster:
         cluster.start_agent(1, "--data-dir=original")

@@ -106,13 +106,73 @@ def test_a_certificate_that_was_renewed_with_wrong_dates_is_named_until_it_is_re
         agent.wait_for_log("certificate renewed")
         clock.set("+0")
         # Until the earlier reports of the agent no longer count, the warning is about its clock.
-        message = "node agent-1 was renewed while a clock was ahead"
+        message = "node agent-1 was issued while a clock was ahead"
         cluster.wait_until(lambda: message in wait_for_warnings(cluster, "clock agent agent-1"), message)
         states = {each["name"]: each["state"] for each in cluster.json("identity", "list")}
         assert states["agent/agent-1"] == "not valid yet"
         cluster.mosectl("ca", "renew")
         agent.wait_for_log("joined the cluster")
         wait_for_warnings(cluster)
+
+
+@pytest.mark.parametrize("rejections", [0, pytest.param(2, marks=pytest.mark.long)])
+def test_a_process_that_has_joined_with_wrong_dates_needs_no_restart(rejections: int) -> None:
+    with Cluster() as cluster:
+        clock = Clock(cluster.directory / "clock")
+        cluster.start_member(env=clock.env)
+        cluster.wait_until_ready()
+        clock.set("+30h")
+        wait_for_warnings(cluster, "clock client mosectl")
+        token = cluster.mosectl("token", "create", "--role=agent", "--uses=8").strip()
+        agent = cluster.start_agent(1, "--name=agent-1", f"--join-token={token}", joins=True)
+        cluster.wait_until(lambda: agent.output.count("joined the cluster") == 2, "a second early certificate")
+        clock.set("+0")
+        cluster.wait_until(lambda: agent.output.count("cannot replace the certificate") >= rejections, "attempts")
+        cluster.wait_until(
+            lambda: "agent-1 was issued while a clock was ahead" in cluster.mosectl("status"), "a warning"
+        )
+        cluster.mosectl("ca", "renew")
+        cluster.wait_until(lambda: agent.output.count("joined the cluster") == 3, "a valid certificate")
+        cluster.start_gateway()
+        cluster.wait_until_ready()
+        cluster.deploy(pipeline("p"))
+        assert call(f"{cluster.url}/p", 1)
+
+
+def test_certificates_get_the_time_of_the_cluster_from_a_wrong_leader_or_follower() -> None:
+    with Cluster(members=3) as cluster:
+        clocks = {number: Clock(cluster.directory / f"clock-{number}") for number in cluster.members}
+        for number, clock in clocks.items():
+            cluster.start_member(number, env=clock.env)
+        cluster.wait_until_ready()
+        cluster.wait_until(
+            lambda: sum(it["clock_offset_ms"] is not None for it in cluster.status()["hosts"]) == 3, "all estimates"
+        )
+        leader = cluster.status()["leader"]
+        for wrong in (leader, leader % 3 + 1):
+            clocks[wrong].set("+30h")
+            wait_for_warnings(cluster, f"clock control-plane control-{wrong}")
+            name = f"user-{wrong}"
+            token = cluster.mosectl("token", "create", "--role=viewer", f"--name={name}")
+            env = {"MOSEC_IDENTITY": name, "MOSEC_CONTROL_PLANE": cluster.addresses[f"member-{wrong}"]}
+            cluster.mosectl("login", f"--token={token}", env=env)
+            env["MOSEC_CONTROL_PLANE"] = cluster.addresses[f"member-{wrong % 3 + 1}"]
+            cluster.mosectl("status", env=env)
+            clocks[wrong].set("+0")
+            if wrong == leader:
+                wait_for_warnings(cluster)
+
+
+def test_an_expired_token_has_a_readable_age() -> None:
+    with Cluster() as cluster:
+        clock = Clock(cluster.directory / "clock")
+        cluster.start_member(env=clock.env)
+        cluster.wait_until_ready()
+        token = cluster.mosectl("token", "create", "--role=viewer", "--name=ann", "--ttl=1m")
+        clock.set("+5d")
+        wait_for_warnings(cluster, "clock client mosectl")
+        login = cluster.run_mosectl("login", f"--token={token}", env={"MOSEC_IDENTITY": "ann"}, status=1)
+        assert "expired 5 days ago" in login.stderr
 
 
 @pytest.mark.long

@@ -260,6 +260,23 @@ def test_damaged_code_is_fetched_again_and_the_changes_of_the_program_stay(node)
     node.wait_until(lambda: '"labels.txt" has changed on this node' in node.mosectl("status"), "a warning")
 
 
+def test_edited_code_is_named_after_each_start_unlike_the_patch_of_the_program(node):
+    set_up(node)
+    root = Path(node.ask("os.getcwd()"))
+    node.wait_until(lambda: '"changed"' in Path(f"{root}.complete").read_text(), "the record of the start")
+    (root / "helpers/numbers.py").write_text("NUMBER = 12345")
+    for restart in (node.kill_worker, node.kill_worker, lambda: node.restart(lambda: None)):
+        restart()
+        node.expect("load('model').NUMBER", 12345)
+        pid = node.ask("os.getpid()")
+
+        def is_named(pid=pid):
+            status = node.mosectl("status")
+            return str(pid) in status and '"helpers/numbers.py" has changed on this node' in status
+
+        node.wait_until(is_named, "a warning about the new process")
+
+
 @pytest.mark.long
 def test_damaged_bytecode_and_a_lost_inventory_are_repaired_after_a_failed_start(node):
     set_up(node)

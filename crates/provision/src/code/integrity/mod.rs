@@ -176,7 +176,7 @@ impl CheckedDir {
             .filter(|_| start.suspects_damage())
             .map(Finding::Doubtful);
         let shortened = inventory.possibly_cut().pop().map(Finding::Shortened);
-        let changed = inventory.newly_doubtful().pop().map(Finding::Changed);
+        let changed = inventory.unexplained().pop().map(Finding::Changed);
         Ok(damaged
             .or(doubtful)
             .or(shortened)
