@@ -37,9 +37,9 @@ struct Changed {
     is_doubtful: bool,
     /// Whether it was first found shorter after a crash. It is damaged if it has only lost its end.
     may_be_cut: bool,
-    /// Whether it was found outside a start. Programs that change their own code do so when they start.
+    /// Whether it is code that has changed outside a start. Programs that change their own code do so when they start.
     #[serde(default)]
-    is_outside_start: bool,
+    is_edited_code: bool,
     /// The stages that have become ready with this state. Others may still fail because of it.
     ready: Vec<StageKey>,
 }
@@ -132,9 +132,9 @@ impl Inventory {
         self.select(|changed| changed.may_be_cut)
     }
 
-    /// Returns the doubtful files, except those that have changed during a start, and with which a process has become ready.
+    /// Returns edited code, and the other doubtful files with which no process has become ready yet.
     pub(super) fn unexplained(&self) -> Vec<String> {
-        self.select(|it| it.is_doubtful && (it.is_outside_start || it.ready.is_empty()))
+        self.select(|it| it.is_doubtful && (it.is_edited_code || it.ready.is_empty()))
     }
 
     /// Decides for each of [`Self::possibly_cut`] whether it is the beginning of its file in `originals`.
@@ -216,7 +216,7 @@ impl Entry {
             is_damage: !is_own && is_damage(change, is_code, period),
             is_doubtful: is_doubtful(change, is_code),
             may_be_cut: !is_own && change == Change::Shorter && period == Period::Crashed,
-            is_outside_start: period != Period::Starting,
+            is_edited_code: is_code && period != Period::Starting,
             ready: Vec::new(),
         }
     }
