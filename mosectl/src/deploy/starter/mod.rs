@@ -84,7 +84,7 @@ impl Starter {
         yaml += &self.stage.to_yaml("    ");
         yaml += &format!("routes: [{{path: {}}}]", self.route);
         if self.route == "/" {
-            yaml += "  # only one pipeline can have this path; for a prefix, write {path: /app, strip: /app}";
+            yaml += "  # beside other apps, add a `host`, or write {path: /app, strip: /app}";
         }
         yaml + "\n"
     }

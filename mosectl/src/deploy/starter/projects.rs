@@ -181,6 +181,7 @@ fn dockerfile(dir: &Path, name: &str, port: Option<u16>) -> Starter {
         ));
     }
     starter.note("If the app needs a GPU, add `gpus: 1` to the stage.");
+    starter.note("The route publishes all paths. If some stop the app or unload its model, as in KServe, list only the others.");
     starter
 }
 
