@@ -112,7 +112,7 @@ pub(super) fn route() -> Vec<Key> {
     let word = schema::any_case(&format!("({}|HEAD)", methods.join("|")));
     let method = json!({"anyOf": [{"enum": methods}, schema::matching(&format!(r"{word}(\s*,\s*{word})*"))]});
     vec![
-        Key::text("host").help(
+        Key::text("host").with("pattern", schema::HOST).help(
             "Host name, such as `app.example.com`. The route then gets only the requests for this name, and \
              goes before the routes without a host.",
         ),

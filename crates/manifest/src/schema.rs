@@ -7,6 +7,7 @@ use serde_json::{Map, Value, json};
 
 use crate::old_names;
 
+pub(super) const HOST: &str = r"^([A-Za-z0-9_-]+\.)*[A-Za-z0-9_-]+\.?$";
 pub(super) const NUMBER: &str = r"\+?([0-9][0-9_]*\.?[0-9_]*|\.[0-9]+)([eE][-+]?[0-9]+)?";
 const TIME: &str = "#/$defs/time";
 const SIZE: &str = "#/$defs/size";

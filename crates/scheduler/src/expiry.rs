@@ -120,17 +120,6 @@ fn lifetime_ms(certificate: &CertificateRecord, cert_ttl_ms: Option<u64>) -> u64
     cert_ttl_ms.filter(|_| certificate.renewals > 0).unwrap_or(mean)
 }
 
-/// Rounds a time to the largest unit of which it has about two or more.
-pub fn describe_time(millis: u64) -> String {
-    let units = [(86_400_000, "day"), (3_600_000, "hour"), (60_000, "minute")];
-    let suitable = units.into_iter().find(|&(unit, _)| millis >= unit * 19 / 10);
-    let (unit, name) = suitable.unwrap_or((1000, "second"));
-    match millis.saturating_add(unit / 2) / unit {
-        1 => format!("1 {name}"),
-        number => format!("{number} {name}s"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;

@@ -9,7 +9,8 @@ use mosec_cli::terminal;
 use mosec_manifest::Manifest;
 use mosec_manifest::write::{Extras, to_yaml};
 
-use crate::deploy::load::{SpecOptions, describe_script, extension_of};
+use crate::deploy::extension::extension_of;
+use crate::deploy::load::{SpecOptions, describe_script};
 use crate::deploy::starter::Starter;
 
 #[derive(Debug, clap::Args)]

@@ -11,6 +11,7 @@ use mosec_manifest::Manifest;
 use mosec_types::spec::MAX_SPEC_BYTES;
 use mosec_types::{KeyPolicy, PipelineName, PipelineSpec, StageSpec, units};
 
+use super::extension::extension_of;
 use super::interpreter::{has_mosec, is_installed};
 use super::routes::RouteChange;
 use super::script::{self, FlagDefaults, InspectedScript, InspectedWorker, MissingPackages};
@@ -154,13 +155,6 @@ pub(super) fn resolve_file(path: &Path) -> Result<PathBuf> {
         let (dir, names) = (path.display(), DEFAULT_FILES.join(", "));
         Failure::usage(format!("the directory {dir} contains none of {names}"))
     })
-}
-
-pub(crate) fn extension_of(file: &Path) -> String {
-    file.extension()
-        .unwrap_or_default()
-        .to_string_lossy()
-        .to_lowercase()
 }
 
 /// Reads a script, a manifest or a directory with one of them, and inspects its Python code.

@@ -7,6 +7,7 @@ pub(crate) mod bundle;
 mod conda;
 mod container_arguments;
 pub(crate) mod difference;
+pub(crate) mod extension;
 pub(crate) mod features;
 pub(crate) mod follow;
 pub(crate) mod gateways;
@@ -38,7 +39,8 @@ use mosec_scheduler::comparison;
 use mosec_types::topology::{Deployment, Phase};
 use mosec_types::{PipelineName, PipelineSpec, Revision};
 
-use self::load::{SpecOptions, extension_of, load_with_defaults, resolve_file};
+use self::extension::extension_of;
+use self::load::{SpecOptions, load_with_defaults, resolve_file};
 use self::routes::PathChanges;
 use self::weights::Weights;
 use crate::connect::{Cluster, check_scope};

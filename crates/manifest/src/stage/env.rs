@@ -32,7 +32,7 @@ struct Variables {
 
 /// Returns the JSON Schema of one map of variables.
 pub(super) fn schema() -> serde_json::Value {
-    let name = json!({"type": ["string", "integer", "boolean"], "minimum": 0, "pattern": "^[a-z0-9][a-z0-9_-]{0,62}$"});
+    let name = secret_name();
     let reference = json!({
         "description": "A secret of `mosectl secret set`. With secret_file, the variable has the path of a file with its value.",
         "type": "object",
@@ -43,6 +43,11 @@ pub(super) fn schema() -> serde_json::Value {
     });
     let text = json!({"type": ["string", "number", "boolean"]});
     variables(&json!({"oneOf": [text, reference]}))
+}
+
+/// Returns the schema of the name of a secret.
+pub(super) fn secret_name() -> serde_json::Value {
+    json!({"type": ["string", "integer", "boolean"], "minimum": 0, "pattern": "^[a-z0-9][a-z0-9_-]{0,62}$"})
 }
 
 impl FromNode for Env {

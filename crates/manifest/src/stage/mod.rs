@@ -158,7 +158,7 @@ pub(super) fn schema() -> serde_json::Value {
     let is_engine = json!({"anyOf": [{"required": ["engine"]}, {"required": ["image"]}]});
     stage["oneOf"] = json!([{"required": ["worker"]}, is_engine]);
     stage["if"] = json!({"required": ["image"]});
-    stage["else"] = json!({"properties": {"engine": {"pattern": r"\{(socket|port)\}"}}});
+    stage["else"] = json!({"patternProperties": {"^engine$": {"pattern": r"\{(socket|port)\}"}}});
     for setting in table::ALL.iter() {
         match setting.requires {
             Some("engine") => stage["dependentSchemas"][setting.name()] = is_engine.clone(),

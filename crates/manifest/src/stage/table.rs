@@ -19,7 +19,7 @@ use super::env::{self, Env};
 use super::model_files::{self, Repos};
 use super::setting::{Setting, Shown};
 use crate::read::{Names, Parts, Share, Size};
-use crate::schema::{Key, NUMBER, any_case};
+use crate::schema::{HOST, Key, NUMBER, any_case};
 
 /// All settings, in the order in which they are read.
 pub static ALL: LazyLock<Vec<Setting>> = LazyLock::new(|| {
@@ -69,7 +69,7 @@ fn basics() -> Vec<Setting> {
             )
             .read_into_draft(|draft, calls| draft.calls = calls),
         Key::text("image")
-            .with("pattern", "^[a-zA-Z0-9][^ ]*$")
+            .with("pattern", r"^([A-Za-z0-9.-]+(:[0-9]+)?/)?[a-z0-9]+([._/-]+[a-z0-9]+)*(:\w[\w.-]*)?(@sha256:[0-9a-f]{64})?$")
             .help("Container image that runs as an engine, such as `registry.example.com/team/app:1.0`.")
             .read_first()
             .show(|stage| Some(Shown::plain(stage.image()?.to_string()))),
@@ -355,6 +355,7 @@ fn engines() -> Vec<Setting> {
             .read_for_engine(|engine, redirects| engine.rules.redirect_root = redirects)
             .show(|stage| (!rules(stage)?.redirect_root).then(|| Shown::plain(false))),
         Key::text("host_header")
+            .with("pattern", HOST)
             .help(
                 "Name that the engine gets in the header `Host`, such as `localhost` for Ollama. The default \
                  is the name that the client has sent.",
@@ -395,7 +396,7 @@ fn containers() -> Vec<Setting> {
                 }
             })
             .show(|stage| stage.image()?.port.map(Shown::plain)),
-        Key::text("image_secret")
+        Key::new("image_secret", env::secret_name())
             .help("Name of a secret with `USER:PASSWORD` for the registry of the image.")
             .read_for_image(|stage, name| {
                 let as_file = false;

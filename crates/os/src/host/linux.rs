@@ -20,6 +20,11 @@ pub fn pids() -> Vec<Pid> {
     Vec::from_iter(entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)))
 }
 
+/// Returns whether a process belongs to the container with this ID.
+pub fn is_in_container(pid: u32, id: &str) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|groups| groups.contains(id))
+}
+
 /// Returns `None` if the process does not exist or is hidden.
 pub fn process(pid: Pid) -> Option<Process> {
     parse_process(pid, &read(pid, "stat"))

@@ -205,6 +205,10 @@ pub fn can_isolate() -> bool {
     false
 }
 
+pub fn is_in_container(_: u32, _: &str) -> bool {
+    false
+}
+
 pub fn can_hide_sockets() -> bool {
     false
 }

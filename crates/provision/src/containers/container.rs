@@ -87,8 +87,7 @@ impl Container {
             return;
         };
         // A daemon in a virtual machine has its own numbers.
-        let groups = std::fs::read_to_string(format!("/proc/{}/cgroup", state.pid));
-        if groups.is_ok_and(|groups| groups.contains(&id)) {
+        if mosec_os::host::is_in_container(state.pid, &id) {
             self.pid = Some(state.pid);
             self.store.state.send_modify(|all| {
                 all.processes.insert(state.pid, replica);

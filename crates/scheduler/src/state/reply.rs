@@ -168,7 +168,7 @@ pub enum TokenProblem {
     WrongSecret,
     #[error("was revoked by {by:?}")]
     Revoked { by: String },
-    #[error("expired {} ago", crate::expiry::describe_time(ago_s.saturating_mul(1000)))]
+    #[error("expired {} ago", mosec_types::text::describe_time(ago_s.saturating_mul(1000)))]
     Expired {
         // The stored state uses this name, although the unit is seconds.
         #[serde(rename = "ago_ms", alias = "ago_s")]

@@ -2,7 +2,6 @@
 
 use std::borrow::Cow;
 
-use super::RouteSpec;
 use crate::text::first_bytes;
 
 /// Maximum length of a name in the DNS.
@@ -19,20 +18,10 @@ pub fn normalize_host(name: &str) -> Cow<'_, str> {
     }
 }
 
-/// Splits the result of [`RouteSpec::address`] into the host and the path.
+/// Splits the result of [`RouteSpec::address`](super::RouteSpec::address) into the host and the path.
 pub fn split_address(address: &str) -> (Option<&str>, &str) {
     let (host, path) = address.split_at(address.find('/').unwrap_or(0));
     (Some(host).filter(|host| !host.is_empty()), path)
-}
-
-impl RouteSpec {
-    /// Returns the name of the route in reports, metrics and the job store: its host, if it has one, followed by its path.
-    pub fn address(&self) -> Cow<'_, str> {
-        match &self.host {
-            Some(host) => format!("{host}{}", self.path).into(),
-            None => self.path.as_str().into(),
-        }
-    }
 }
 
 /// Returns the problem of a name that is not the result of [`normalize_host`] for a valid one.
@@ -69,6 +58,7 @@ pub(super) fn check_host(name: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::spec::RouteSpec;
 
     #[test]
     fn a_wrong_name_gets_its_fix() {

@@ -1,5 +1,6 @@
 //! Routes: HTTP paths and the stages that process their requests.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -82,6 +83,14 @@ pub struct JobSpec {
 }
 
 impl RouteSpec {
+    /// Returns the name of the route in reports, metrics and the job store: its host, if it has one, followed by its path.
+    pub fn address(&self) -> Cow<'_, str> {
+        match &self.host {
+            Some(host) => format!("{host}{}", self.path).into(),
+            None => self.path.as_str().into(),
+        }
+    }
+
     /// Returns whether the protocol of this route answers requests for `path`.
     pub(super) fn has_call(&self, path: &str) -> bool {
         self.protocol.is_some() && model_path(path) == Some(self.path.as_str())

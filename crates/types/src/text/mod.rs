@@ -38,3 +38,14 @@ pub fn list_some(names: &[String]) -> String {
         _ => names.join(", "),
     }
 }
+
+/// Rounds a time to the largest unit of which it has about two or more.
+pub fn describe_time(millis: u64) -> String {
+    let units = [(86_400_000, "day"), (3_600_000, "hour"), (60_000, "minute")];
+    let suitable = units.into_iter().find(|&(unit, _)| millis >= unit * 19 / 10);
+    let (unit, name) = suitable.unwrap_or((1000, "second"));
+    match millis.saturating_add(unit / 2) / unit {
+        1 => format!("1 {name}"),
+        number => format!("{number} {name}s"),
+    }
+}

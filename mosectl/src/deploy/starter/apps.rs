@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use super::imports::has_import;
-use super::projects::{Space, add_packages};
+use super::packages::add_packages;
+use super::space::Space;
 use super::text::argument;
 use super::{Starter, read};
 

@@ -4,7 +4,9 @@
 
 mod apps;
 mod imports;
+mod packages;
 mod projects;
+mod space;
 mod text;
 
 use std::path::{Path, PathBuf};
@@ -13,7 +15,7 @@ use mosec_cli::failure::{Exit, Failure};
 use mosec_types::PipelineName;
 
 use self::text::Section;
-use super::load::extension_of;
+use super::extension::extension_of;
 use super::script::derive_pipeline_name;
 
 /// A recognized project, and the parts of its manifest.

@@ -1,11 +1,12 @@
-//! Recognizes the projects of other platforms by their files, and finds the packages of a project.
+//! Recognizes the projects of other platforms by their files.
 
 use std::path::Path;
 
-use mosec_manifest::conda_file::CondaFile;
 use mosec_manifest::other_yaml::OtherYaml;
 
 use super::imports::has_import;
+use super::packages::add_packages;
+use super::space::Space;
 use super::{Starter, apps, read};
 
 /// Files that mark a project, the most specific first.
@@ -29,7 +30,7 @@ pub(super) fn of_file(dir: &Path, name: &str) -> Option<Starter> {
     match name {
         "cog.yaml" => cog(dir, &text),
         "config.yaml" => truss(dir, &text),
-        "README.md" => Space::read(dir)?.starter(dir),
+        "README.md" => space(dir),
         "handler.py" if text.contains("class EndpointHandler") => Some(endpoint(dir)),
         "inference.py" if text.contains("def model_fn(") && dir.ends_with("code") => {
             Some(sagemaker(dir.parent()?, "code/inference.py"))
@@ -41,115 +42,24 @@ pub(super) fn of_file(dir: &Path, name: &str) -> Option<Starter> {
     }
 }
 
-/// Adds the project's lists of packages. `needed`: requirements of the command, which projects often leave to their platform.
-pub(super) fn add_packages(starter: &mut Starter, needed: &[String]) {
-    let dir = starter.dir.clone();
-    add_system_packages(starter);
-    let files = ["requirements.txt", "code/requirements.txt", "pyproject.toml"].into_iter();
-    let mut found = files.filter_map(|name| Some((name, read(&dir, name)?.to_lowercase())));
-    let Some((file, text)) =
-        found.find(|(name, text)| name.ends_with(".txt") || text.contains("dependencies"))
-    else {
-        starter.note("Add the packages that the code imports to `requirements`.");
-        if !needed.is_empty() {
-            starter.packages.set_list("requirements", needed);
+fn space(dir: &Path) -> Option<Starter> {
+    const DEFAULT_PORT: u16 = 7860;
+    let Space(header) = Space::read(dir)?;
+    let file = header.text("app_file").unwrap_or("app.py");
+    let mut starter = match header.text("sdk")? {
+        "gradio" => match apps::recognize(dir, file) {
+            Some(starter) => starter,
+            None => apps::gradio(dir, file, &read(dir, file)?),
+        },
+        "streamlit" => apps::streamlit(dir, file),
+        "docker" => {
+            let port = header.text("app_port").and_then(|port| port.parse().ok());
+            dockerfile(dir, "Dockerfile", port.or(Some(DEFAULT_PORT)))
         }
-        return;
+        _ => return None,
     };
-    let is_listed = |requirement: &&String| {
-        let lines = text.lines().filter_map(|line| line.split('#').next());
-        let mut words =
-            lines.flat_map(|line| line.split(|c: char| !c.is_alphanumeric() && !"-_".contains(c)));
-        words.any(|word| Some(word) == requirement.split('=').next())
-    };
-    let missing = Vec::from_iter(needed.iter().filter(|it| !is_listed(it)).cloned());
-    if missing.is_empty() {
-        starter.packages.set("requirements", file);
-    } else if file == "pyproject.toml" || text.contains("--hash") {
-        starter.note(format!(
-            "Add {} to {file}. For an extra, write pyproject.toml[NAME] below.",
-            missing.join(" and ")
-        ));
-        starter.packages.set("requirements", file);
-    } else {
-        starter
-            .packages
-            .set_list("requirements", &[vec![file.to_owned()], missing].concat());
-    }
-}
-
-fn add_system_packages(starter: &mut Starter) {
-    let mut files = ["environment.yml", "environment.yaml", "packages.txt", "apt.txt"].into_iter();
-    let file = files.find_map(|name| Some((name, read(&starter.dir, name)?)));
-    let python = Space::read(&starter.dir).and_then(|space| space.python());
-    match (file, python) {
-        (Some((name, text)), Some(python)) if name.ends_with(".txt") => {
-            let Ok(list) = CondaFile::parse(&text, name, false) else {
-                return starter.packages.set("conda", name);
-            };
-            starter.note(format!(
-                "`conda` has the names in {name}. They are Debian's, and conda-forge may have others."
-            ));
-            starter
-                .packages
-                .set_list("conda", &[vec![python], list.lines].concat());
-        }
-        (Some((name, _)), _) => starter.packages.set("conda", name),
-        (None, Some(python)) => starter.packages.set_list("conda", &[python]),
-        (None, None) => {}
-    }
-}
-
-/// The settings of a Hugging Face Space, from the header of its README.
-pub(super) struct Space(OtherYaml);
-
-impl Space {
-    fn read(dir: &Path) -> Option<Self> {
-        let readme = read(dir, "README.md")?;
-        let (header, _) = readme.trim_start().strip_prefix("---")?.split_once("\n---")?;
-        OtherYaml::parse(header).filter(|it| it.has_key("sdk")).map(Self)
-    }
-
-    /// Returns the requirement for a framework, with its version if the project is a Space that names one.
-    pub(super) fn requirement(dir: &Path, package: &str) -> String {
-        let space = Self::read(dir).filter(|space| space.0.text("sdk") == Some(package));
-        match space.as_ref().and_then(|space| space.version("sdk_version")) {
-            Some(version) => format!("{package}=={version}"),
-            None => package.to_owned(),
-        }
-    }
-
-    fn python(&self) -> Option<String> {
-        self.version("python_version")
-            .map(|version| format!("python={version}"))
-    }
-
-    fn version(&self, key: &str) -> Option<&str> {
-        let is_version = |text: &&str| text.chars().all(|c| c.is_ascii_alphanumeric() || c == '.');
-        self.0
-            .text(key)
-            .filter(is_version)
-            .filter(|text| text.starts_with(char::is_numeric))
-    }
-
-    fn starter(&self, dir: &Path) -> Option<Starter> {
-        const DEFAULT_PORT: u16 = 7860;
-        let file = self.0.text("app_file").unwrap_or("app.py");
-        let mut starter = match self.0.text("sdk")? {
-            "gradio" => match apps::recognize(dir, file) {
-                Some(starter) => starter,
-                None => apps::gradio(dir, file, &read(dir, file)?),
-            },
-            "streamlit" => apps::streamlit(dir, file),
-            "docker" => {
-                let port = self.0.text("app_port").and_then(|port| port.parse().ok());
-                dockerfile(dir, "Dockerfile", port.or(Some(DEFAULT_PORT)))
-            }
-            _ => return None,
-        };
-        starter.kind += " of a Hugging Face Space";
-        Some(starter)
-    }
+    starter.kind += " of a Hugging Face Space";
+    Some(starter)
 }
 
 /// `build`: the command that builds the image, without its name.

@@ -3,8 +3,8 @@
 use mosec_api::proto;
 use mosec_cli::format::format_size;
 use mosec_cli::terminal::sanitize;
-use mosec_scheduler::expiry::describe_time;
 use mosec_types::host::{Disk, DiskState};
+use mosec_types::text::describe_time;
 use serde::Serialize;
 
 use crate::report::Watchable;
