@@ -306,6 +306,7 @@ pub fn limits() -> Vec<Setting> {
 
 /// Settings that only engines have. `plan` leaves out flags that have their default.
 fn engines() -> Vec<Setting> {
+    let words = json!({"type": "string", "pattern": r"\S"});
     vec![
         Key::text("health")
             .with("pattern", "^/")
@@ -316,7 +317,7 @@ fn engines() -> Vec<Setting> {
                 engine.rules.strict_health = true;
             })
             .show(|stage| Some(Shown::plain(&stage.engine.as_ref()?.health))),
-        Key::names("health_contains", &json!({"type": "string", "pattern": r"\S"}))
+        Key::new("health_contains", json!({"anyOf": [{"type": "array", "items": words}, words]}))
             .help("Text that the response to a health check must have, as whole words. Of a list, one is enough.")
             .read_for_engine(|engine, Names(texts)| engine.health_contains = texts)
             .show(|stage| {

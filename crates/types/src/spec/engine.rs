@@ -234,7 +234,7 @@ impl EngineSpec {
         }
         if let Some(status) = self.busy_status {
             problems.check((400..600).contains(&status), &format!("{at}.busy_status"), || {
-                format!("expected a status from 400 to 599, such as 409, found {status}")
+                format!("expected 400 to 599, such as 409, found {status}")
             });
         }
         problems.check(

@@ -4,14 +4,12 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Problems, SecretUse, StageSpec};
-
 /// Label of a node that runs containers. Its value is one of [`CONTAINER_RUNTIMES`].
 pub const CONTAINERS_LABEL: &str = "containers";
 pub const CONTAINER_RUNTIMES: [&str; 2] = ["docker", "podman"];
 /// The registry of names without one.
 pub const DEFAULT_REGISTRY: &str = "docker.io";
-/// Entry of [`StageSpec::secrets`] with the credentials of the registry. It is no variable of the container.
+/// Entry of [`StageSpec::secrets`](super::StageSpec::secrets) with the credentials of the registry. It is no variable of the container.
 pub const IMAGE_SECRET: &str = "MOSEC_IMAGE_SECRET";
 
 /// Limits of registries.
@@ -130,56 +128,7 @@ impl fmt::Display for ImageSpec {
     }
 }
 
-impl StageSpec {
-    pub fn image(&self) -> Option<&ImageSpec> {
-        self.engine.as_ref()?.image.as_ref()
-    }
-
-    /// Returns the secrets that are variables of the replicas.
-    pub fn secret_variables(&self) -> impl Iterator<Item = (&String, &SecretUse)> {
-        self.secrets
-            .iter()
-            .filter(|(variable, _)| *variable != IMAGE_SECRET)
-    }
-
-    /// `at`: path of the stage.
-    pub(super) fn validate_image(&self, at: &str, problems: &mut Problems) {
-        let Some(image) = self.image() else { return };
-        if let Err(fix) = ImageName::parse(&image.name) {
-            problems.check(false, &format!("{at}.image"), || {
-                let found = &image.name;
-                format!("expected a name such as registry.example.com/team/app:1.0, found {found:?}: {fix}")
-            });
-        }
-        for pin in [&image.digest, &image.local_id] {
-            problems.check(pin.is_empty() || is_digest(pin), &format!("{at}.image"), || {
-                format!("expected a pin of sha256: and 64 hexadecimal digits, found {pin:?}")
-            });
-        }
-        if let Some(port) = image.port {
-            problems.check(
-                (1..=u16::MAX.into()).contains(&port),
-                &format!("{at}.port"),
-                || format!("expected 1 to {}, found {port}", u16::MAX),
-            );
-        }
-        // A runtime gives other names a meaning. For example, it copies variables of the agent for a name with `*`.
-        let mut names = self
-            .env
-            .iter()
-            .flat_map(|env| env.keys())
-            .chain(self.secrets.keys());
-        let is_name =
-            |name: &str| !name.is_empty() && name.chars().all(|c| is_word(c) || c == '.' || c == '-');
-        if let Some(name) = names.find(|name| !is_name(name)) {
-            problems.check(false, &format!("{at}.env"), || {
-                format!("expected letters, digits, '_', '.' and '-' in the variables of a container, found {name:?}")
-            });
-        }
-    }
-}
-
-fn is_word(character: char) -> bool {
+pub(super) fn is_word(character: char) -> bool {
     character.is_ascii_alphanumeric() || character == '_'
 }
 
@@ -204,7 +153,7 @@ fn is_tag(tag: &str) -> bool {
         && tag.chars().all(|c| is_word(c) || c == '.' || c == '-')
 }
 
-fn is_digest(text: &str) -> bool {
+pub(super) fn is_digest(text: &str) -> bool {
     let is_hash =
         |hex: &str| hex.len() == 64 && hex.bytes().all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'));
     text.strip_prefix("sha256:").is_some_and(is_hash)

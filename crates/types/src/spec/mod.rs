@@ -2,6 +2,7 @@
 
 mod calls;
 pub mod conda;
+mod containers;
 mod engine;
 mod header;
 mod host;
