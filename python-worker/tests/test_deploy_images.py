@@ -136,4 +136,4 @@ def test_the_manifest_of_a_script_has_the_keys_of_its_image(cluster, tmp_path):
     stage = "server.append_engine(image='app:1', port=80, image_secret='pull')"
     (tmp_path / "server.py").write_text(f"from mosec import Server\nserver = Server()\n{stage}\nserver.run()\n")
     text = cluster.mosectl("manifest", tmp_path, "--name=p")
-    assert 'image: "app:1"\n    port: 80\n    image_secret: pull\n' in text and "env:" not in text
+    assert "image: app:1\n    port: 80\n    image_secret: pull\n" in text and "env:" not in text
