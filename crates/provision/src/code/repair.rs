@@ -163,7 +163,7 @@ fn describe_repair(dir: &CheckedDir, finding: &Finding, action: &str) -> Option<
 
 fn describe_change(dir: &CheckedDir, name: &str) -> String {
     format!(
-        "{name:?} has changed on this node, and stays so: if the program has not changed it, stop the agent and remove {:?}",
+        "finds that {name:?} has changed on this node, and stays so: if the program has not changed it, stop the agent and remove {:?}",
         dir.path()
     )
 }

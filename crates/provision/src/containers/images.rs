@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use super::Containers;
 use super::pull::pull;
+use super::records::save;
 use super::runtime::unless_missing;
 use crate::secrets::StageSecrets;
 
@@ -60,7 +61,8 @@ impl Containers {
             );
             if found.is_none() && image.is_pinned() {
                 // The pull may still finish if the agent stops.
-                self.records.lock().record_pull(&reference)?;
+                self.records.lock().record_pull(&reference);
+                save(&self.records).await?;
             }
             pull(
                 self.runtime,
@@ -74,7 +76,8 @@ impl Containers {
             found = inspect().await?;
         }
         let found = found.with_context(|| format!("the image {name} was removed after its download"))?;
-        self.records.lock().record_use(&reference, pipeline, revision)?;
+        self.records.lock().record_use(&reference, pipeline, revision);
+        save(&self.records).await?;
         check_processor(name, &found.architecture)?;
         let exposed = found
             .config
@@ -94,6 +97,8 @@ impl Containers {
                 continue;
             }
             self.records.lock().forget(&reference);
+            // After a restart, a record that is left is removed again.
+            let _ = save(&self.records).await;
         }
     }
 }

@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::Context as _;
 use mosec_types::{PipelineName, Revision, Topology};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 const FILE_NAME: &str = "images.json";
@@ -14,6 +16,8 @@ const FILE_NAME: &str = "images.json";
 pub(super) struct Records {
     /// If `None`, a restart forgets the images.
     file: Option<PathBuf>,
+    /// The content of the file. It is locked during a write.
+    saved: Arc<tokio::sync::Mutex<Vec<u8>>>,
     images: BTreeMap<String, Record>,
 }
 
@@ -35,6 +39,7 @@ impl Records {
             serde_json::from_slice(&content).unwrap_or_else(|_| [(String::new(), Record::default())].into())
         };
         Self {
+            saved: Arc::new(content.clone().unwrap_or_default().into()),
             images: content.map(parse).unwrap_or_default(),
             file,
         }
@@ -50,32 +55,18 @@ impl Records {
             .is_some_and(|record| record.users.contains_key(pipeline))
     }
 
-    pub(super) fn record_pull(&mut self, reference: &str) -> anyhow::Result<()> {
-        let record = self.images.entry(reference.into()).or_default();
-        match std::mem::replace(&mut record.is_pulled, true) {
-            true => Ok(()),
-            false => self.save(),
-        }
+    pub(super) fn record_pull(&mut self, reference: &str) {
+        self.images.entry(reference.into()).or_default().is_pulled = true;
     }
 
-    pub(super) fn record_use(
-        &mut self,
-        reference: &str,
-        pipeline: &PipelineName,
-        revision: Revision,
-    ) -> anyhow::Result<()> {
+    pub(super) fn record_use(&mut self, reference: &str, pipeline: &PipelineName, revision: Revision) {
         let record = self.images.entry(reference.into()).or_default();
-        if record.users.get(pipeline) >= Some(&revision) {
-            return Ok(());
-        }
-        record.users.insert(pipeline.clone(), revision);
-        self.save()
+        let last = record.users.entry(pipeline.clone()).or_insert(revision);
+        *last = revision.max(*last);
     }
 
     pub(super) fn forget(&mut self, reference: &str) {
         self.images.remove(reference);
-        // After a restart, a record that is left is removed again.
-        let _ = self.save();
     }
 
     /// Returns the images that `topology` does not need, and whether this agent has pulled them.
@@ -120,20 +111,34 @@ impl Records {
             .map(|(reference, record)| (reference.clone(), record.is_pulled))
             .collect()
     }
+}
 
-    fn save(&self) -> anyhow::Result<()> {
-        let Some(file) = &self.file else { return Ok(()) };
-        mosec_files::durable::write(file, &serde_json::to_vec(&self.images)?)
-            .with_context(|| format!("cannot write {}", file.display()))
-    }
+/// Writes the records to their file if they have changed. This can take seconds while a runtime unpacks an image.
+pub(super) async fn save(records: &Mutex<Records>) -> anyhow::Result<()> {
+    let saved = records.lock().saved.clone();
+    let mut saved = saved.lock_owned().await;
+    let (file, content) = {
+        let records = records.lock();
+        (records.file.clone(), serde_json::to_vec(&records.images)?)
+    };
+    let Some(file) = file.filter(|_| content != *saved) else {
+        return Ok(());
+    };
+    let write = move || {
+        mosec_files::durable::write(&file, &content)
+            .with_context(|| format!("cannot write {}", file.display()))?;
+        *saved = content;
+        Ok(())
+    };
+    mosec_tasks::spawn_blocking(write).await?
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_pipeline_keeps_its_current_and_previous_images_across_restarts() {
+    #[tokio::test]
+    async fn a_pipeline_keeps_its_current_and_previous_images_across_restarts() {
         let dir = tempfile::tempdir().unwrap();
         let [kept, deleted] = ["kept", "deleted"].map(|name| name.parse::<PipelineName>().unwrap());
         let mut records = Records::load(Some(dir.path()));
@@ -145,12 +150,11 @@ mod tests {
             ("foreign", &deleted, 4),
         ] {
             if reference != "foreign" {
-                records.record_pull(reference).unwrap();
+                records.record_pull(reference);
             }
-            records
-                .record_use(reference, pipeline, Revision(revision))
-                .unwrap();
+            records.record_use(reference, pipeline, Revision(revision));
         }
+        save(&Mutex::new(records)).await.unwrap();
         let records = Records::load(Some(dir.path()));
         let unused = records.unused_beside(&["third".into()].into(), &[&kept].into());
         assert_eq!(unused, [("first".into(), true), ("foreign".into(), false)]);
