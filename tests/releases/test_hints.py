@@ -45,6 +45,7 @@ SHARED = {
     ("crates/scheduler/src/state", "--pipelines"): ["mosectl secret set"],
     ("control-plane/src", "--in-place"): DEPLOY + RESTART,
     ("crates/scheduler", "--in-place"): DEPLOY + RESTART,
+    ("crates/scheduler/src/planner", "--containers"): ["mosec-node-agent"],
     ("mosectl/src/commands/health", "--admin"): DAEMONS,
     ("mosectl/src/commands/manifest.rs", "--timeout"): [SCRIPT],
     ("crates/programs/src/commands/up.rs", "--keys"): DEPLOY,
@@ -63,6 +64,8 @@ FOREIGN = {"--daemon", "--extra-index-url", "--find-links", "--hash", "--index-u
 FOREIGN |= {"--channel", "--explicit", "--file", "--from-history", "--md5", "--platform", "--workers"}
 # Flags of kubectl, for which mosectl names its own command.
 FOREIGN |= {"--dry-run", "--to-revision"}
+# Flags of Streamlit, BentoML, Uvicorn, Gunicorn and Truss, in the manifests for their projects.
+OF_STARTERS = {"--server", "--host", "--port", "--do-not-track", "--uds", "--factory", "--bind", "--threads", "--tag"}
 # The boundary in the forms of `mosectl batch`.
 FOREIGN |= {"--part"}
 
@@ -120,6 +123,8 @@ def problems(file: str, text: str, commands: Commands) -> Iterator[str]:
         yield from (f"`{command}` has no {flag}" for flag in re.findall(FLAG, rest) if flag not in commands[command])
         owners.append(command)
     known = {flag for name in commands if name.startswith(tuple(owners)) for flag in commands[name]}
+    if file.startswith("mosectl/src/deploy/starter"):
+        known |= OF_STARTERS
     for flag in re.findall(FLAG, COMMAND.sub("", text)):
         shared = [names for (prefix, name), names in SHARED.items() if name == flag and file.startswith(prefix)]
         if shared:
