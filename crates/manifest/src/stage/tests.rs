@@ -31,6 +31,8 @@ fn numbers_sizes_and_times_are_shown_as_they_were_read() {
             _ if key.is_size() => ("7GiB", Shown::Size(7 << 30)),
             _ if key.is_time() => ("7s", Shown::Time(Duration::from_secs(7))),
             _ if key.name == "busy_status" => ("409", Shown::plain(409)),
+            // A name may consist of digits.
+            _ if key.name == "image_secret" => ("7", Shown::plain("7")),
             _ if key.schema.get("minimum").is_some() => ("7", Shown::plain(7)),
             _ => continue,
         };
