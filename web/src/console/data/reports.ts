@@ -82,7 +82,7 @@ export interface StageSpec {
 
 export interface Spec {
   stages: StageSpec[];
-  routes: { path: string; stages: number[] }[];
+  routes: { host?: string; path: string; stages: number[] }[];
 }
 
 export interface Deployment {

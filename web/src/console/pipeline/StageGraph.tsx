@@ -5,7 +5,7 @@ import { allAdvice } from "../overview/findings";
 import { duration, plural, rate, share, tenths } from "../text/format";
 import { Facts, Meter } from "../widgets/small";
 import { useLimit } from "../widgets/useLimit";
-import { curve, MAX_PATHS, place, type Box, type Layout } from "./layout";
+import { curve, MAX_PATHS, place, routeName, type Box, type Layout } from "./layout";
 
 const NARROW = matchMedia("(max-width: 760px)");
 
@@ -76,7 +76,9 @@ export function StageGraph({ spec, revision }: { spec: Spec; revision: Revision 
 
 /** The graph shortens paths, and may have scrolled away from them. */
 function Routes({ spec: { routes, stages } }: { spec: Spec }) {
-  const lines = routes.map((route) => [route.path, ...route.stages.map((index) => stages[index]?.name)].join(" → "));
+  const lines = routes.map((route) =>
+    [routeName(route), ...route.stages.map((index) => stages[index]?.name)].join(" → "),
+  );
   const [shown, more] = useLimit([...new Set(lines)], 20);
   return (
     <div className="route-lines small" role="group" aria-label="Routes">

@@ -18,6 +18,11 @@ function randomSpec(seed: number): Spec {
   };
 }
 
+test("routes that differ only in their host are both shown", () => {
+  const routes = ["a.test", "b.test"].map((host) => ({ host, path: "/", stages: [0] }));
+  expect(place({ routes, stages: [{ name: "x" }] }, "LR").entries[0]?.paths).toEqual(["a.test/", "b.test/"]);
+});
+
 test("routes with the same stages share a box, and calls have their own arrows", () => {
   const routes = ["/a", "/b", "/a"].map((path) => ({ path, stages: [0, 1] }));
   const { entries, edges } = place(

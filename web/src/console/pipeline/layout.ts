@@ -52,7 +52,7 @@ export function place(spec: Spec, direction: "LR" | "TB"): Layout {
   const groups = new Map<string, string[]>();
   for (const route of spec.routes) {
     const id = `route ${route.stages.join()}`;
-    groups.set(id, [...new Set(groups.get(id)).add(route.path)]);
+    groups.set(id, [...new Set(groups.get(id)).add(routeName(route))]);
     route.stages.forEach((stage, step) => connect(route.stages[step - 1] ?? id, stage, false));
   }
   spec.stages.forEach(({ calls = {} }, caller) =>
@@ -70,6 +70,11 @@ export function place(spec: Spec, direction: "LR" | "TB"): Layout {
     stages: stages.map(toBox),
     edges: [...edges.values()],
   };
+}
+
+/** Writes a route as `mosectl status` does. */
+export function routeName({ host = "", path }: Spec["routes"][number]): string {
+  return host + path;
 }
 
 /** Returns an SVG path that rounds the corners between the points. */
