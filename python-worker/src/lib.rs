@@ -8,6 +8,7 @@ mod channel;
 mod commands;
 mod embedded;
 mod json;
+mod listeners;
 mod secrets;
 mod settings;
 mod units;
@@ -32,6 +33,8 @@ mod _native {
     use super::json::encode_json;
     #[pymodule_export]
     use super::json::indent::indent_json;
+    #[pymodule_export]
+    use super::listeners::container_listeners;
     #[pymodule_export]
     use super::secrets::{mask_secrets, remember_secrets};
     #[pymodule_export]

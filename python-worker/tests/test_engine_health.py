@@ -116,6 +116,16 @@ def test_a_late_start_shows_the_body(cluster: Cluster, tmp_path: Path) -> None:
     cluster.mosectl("delete", "late")
 
 
+def test_deploy_shows_why_it_waits_and_ends_with_a_failed_setup(cluster: Cluster, tmp_path: Path) -> None:
+    state = tmp_path / "state"
+    path = manifest(tmp_path, "failed", engine_in(state, "STARTING"), health_contains="READY")
+    deploy = cluster.start_mosectl("deploy", path)
+    wait_until(lambda: "not ready yet" in deploy.output and "STARTING" in deploy.output, "the reason for the wait")
+    state.write_text("SETUP_FAILED")
+    assert "the setup has failed" in deploy.result(1)
+    cluster.mosectl("delete", "failed")
+
+
 def test_a_refused_request_is_sent_again(cluster: Cluster, tmp_path: Path) -> None:
     command = engine_in(tmp_path / "state", "READY")
     cluster.deploy(manifest(tmp_path, "plain", command))

@@ -1,4 +1,4 @@
-//! Finds the TCP ports on which other hosts can reach a server of this one. Sends nothing.
+//! Finds the TCP ports on which a server listens. Sends nothing.
 
 use std::collections::HashSet;
 use std::io::ErrorKind;
@@ -7,14 +7,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use rustix::process::Pid;
 use socket2::{Domain, Socket, Type};
 
-use crate::host::read_proc;
+use crate::host::{is_in_container, read_proc};
 
 /// The first of the ports that Linux chooses by default for a program that asks for any.
 const FIRST_RANDOM_PORT: u16 = 32_768;
 /// The state `TCP_LISTEN` in `/proc/net/tcp`.
 const LISTENING: &str = "0A";
 
-/// A socket that listens on more than loopback.
+/// A socket that listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Listener {
     address: SocketAddr,
@@ -26,14 +26,12 @@ struct Listener {
 /// These have its `port`, or another fixed port of one of its `processes`. Random ports are left out, because libraries such as
 /// PyTorch open them for themselves. The portable code finds only `port`, and gives an address of this host for a wildcard.
 pub fn beyond_loopback(port: Option<u16>, processes: impl FnOnce() -> Vec<Pid>) -> Vec<SocketAddr> {
-    let Ok(ipv4) = read_proc("net/tcp") else {
+    let Some(all) = read_listeners("net") else {
         return Vec::from_iter(port.and_then(|port| first_in_use(port, outside_addresses())));
     };
-    let ipv6 = read_proc("net/tcp6").unwrap_or_default();
-    let (mut found, mut others): (Vec<_>, Vec<_>) = ipv4
-        .lines()
-        .chain(ipv6.lines())
-        .filter_map(parse_listener)
+    let (mut found, mut others): (Vec<_>, Vec<_>) = all
+        .into_iter()
+        .filter(|listener| !listener.address.ip().is_loopback())
         .partition(|listener| Some(listener.address.port()) == port);
     others.retain(|listener| listener.address.port() < FIRST_RANDOM_PORT);
     if !others.is_empty() {
@@ -45,6 +43,23 @@ pub fn beyond_loopback(port: Option<u16>, processes: impl FnOnce() -> Vec<Pid>) 
         );
     }
     found.into_iter().map(|listener| listener.address).collect()
+}
+
+/// Returns the addresses on which a container listens, from its `id` and its first process. Blocks.
+///
+/// Random ports other than `port` are left out. The result is empty if the container runs in a virtual machine.
+pub fn in_container(pid: u32, id: &str, port: u16) -> Vec<SocketAddr> {
+    let all = read_listeners(&format!("{pid}/net")).filter(|_| is_in_container(pid, id));
+    let addresses = all.into_iter().flatten().map(|listener| listener.address);
+    Vec::from_iter(addresses.filter(|address| address.port() == port || address.port() < FIRST_RANDOM_PORT))
+}
+
+/// `dir`: the directory of a network below `/proc`.
+fn read_listeners(dir: &str) -> Option<Vec<Listener>> {
+    let ipv4 = read_proc(&format!("{dir}/tcp")).ok()?;
+    let ipv6 = read_proc(&format!("{dir}/tcp6")).unwrap_or_default();
+    let lines = ipv4.lines().chain(ipv6.lines());
+    Some(lines.filter_map(parse_listener).collect())
 }
 
 /// Reads a line of `/proc/net/tcp` or `tcp6`. Returns `None` for other sockets.
@@ -67,11 +82,10 @@ fn parse_listener(line: &str) -> Option<Listener> {
         Ok(bytes) => IpAddr::from(bytes),
         Err(_) => IpAddr::from(<[u8; 16]>::try_from(&bytes[..]).ok()?).to_canonical(),
     };
-    let listener = Listener {
+    Some(Listener {
         address: SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?),
         inode: fields.nth(5)?.parse().ok()?,
-    };
-    (!ip.is_loopback()).then_some(listener)
+    })
 }
 
 fn socket_inodes(pid: Pid) -> impl Iterator<Item = u64> {
@@ -148,21 +162,20 @@ mod tests {
 
     #[test]
     #[cfg(target_endian = "little")]
-    fn only_listeners_beyond_loopback_are_read() {
+    fn only_listeners_are_read() {
         for (host, state, expected) in [
             ("00000000", "0A", Some("0.0.0.0:8080")),
             ("070200C0", "0A", Some("192.0.2.7:8080")),
             ("070200C0", "01", None),
-            ("0100007F", "0A", None),
-            ("0200007F", "0A", None),
+            ("0100007F", "0A", Some("127.0.0.1:8080")),
             ("00000000000000000000000000000000", "0A", Some("[::]:8080")),
             (
                 "B80D0120000000000000000001000000",
                 "0A",
                 Some("[2001:db8::1]:8080"),
             ),
-            ("00000000000000000000000001000000", "0A", None),
-            ("0000000000000000FFFF00000100007F", "0A", None),
+            ("00000000000000000000000001000000", "0A", Some("[::1]:8080")),
+            ("0000000000000000FFFF00000100007F", "0A", Some("127.0.0.1:8080")),
             ("000000", "0A", None),
         ] {
             let line = format!("  0: {host}:1F90 00000000:0000 {state} 0:0 00:0 0  1000  0 77 1 0 100");

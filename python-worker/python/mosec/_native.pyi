@@ -25,6 +25,7 @@ __all__ = [
     "run_program",
     "read_settings",
     "conda_hint",
+    "container_listeners",
     "argument_hint",
     "worker_keys",
     "serve",
@@ -186,6 +187,9 @@ def mask_secrets(data: bytes) -> bytes:
 
 def read_settings(manifest: str) -> str:
     """Converts a manifest to a specification. Both are JSON. The `ValueError` has a line for each mistake."""
+
+def container_listeners(pid: int, id: str, port: int) -> list[tuple[str, int]]:
+    """Returns the addresses on which a container listens, without random ports other than `port`."""
 
 def conda_hint(error: str) -> str | None:
     """Returns the setting to add if an error says that a common program or library is missing."""

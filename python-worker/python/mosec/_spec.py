@@ -33,6 +33,7 @@ class ContainerSpec(TypedDict):
     """`Launch` in crates/provision/src/containers/launch.rs."""
 
     options: list[str]
+    name: str
     image: str
     port: int
     env_file: str

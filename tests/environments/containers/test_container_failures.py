@@ -46,10 +46,21 @@ def test_a_port_is_needed_unless_the_image_exposes_one(
     assert "`port`" in error and all(str(port) in error for port in ports), error
 
 
-@pytest.mark.parametrize("address", [f"127.0.0.1:{PORT}", pytest.param("9090", marks=pytest.mark.long)])
-def test_a_server_that_cannot_be_reached_gets_both_causes(cluster: Nodes, registry: Registry, address: str) -> None:
-    error = cluster.refusal("app", registry.push("deaf:1", "one"), env={"LISTEN": address}, start_timeout="2s")
-    assert "0.0.0.0" in error and str(PORT) in error and "`port`" in error, error
+@pytest.mark.parametrize("name", ["docker", pytest.param("podman", marks=pytest.mark.long)])
+def test_a_server_on_loopback_fails_without_a_timeout(
+    name: str, registry: Registry, request: pytest.FixtureRequest
+) -> None:
+    with Nodes(request.getfixturevalue(name)) as cluster:
+        cluster.start()
+        error = cluster.refusal("app", registry.push("deaf:1", "one"), env={"LISTEN": f"127.0.0.1:{PORT}"})
+    assert f"listens on 127.0.0.1:{PORT}" in error and "0.0.0.0" in error and "`port`" in error, error
+
+
+@pytest.mark.long
+def test_another_port_is_named_before_the_start_fails(cluster: Nodes, registry: Registry) -> None:
+    error = cluster.refusal("app", registry.push("deaf:1", "one"), env={"LISTEN": "0.0.0.0:9090"}, start_timeout="12s")
+    during, _, end = error.partition("not ready within 12s")
+    assert "listens on 0.0.0.0:9090" in during and f"0.0.0.0:{PORT}" in end and "`port`" in end, error
 
 
 def test_a_kill_for_memory_is_reported(cluster: Nodes, registry: Registry) -> None:

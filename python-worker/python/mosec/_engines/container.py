@@ -1,9 +1,18 @@
 """Starts an engine in a container, with the options that the node agent has built. The agent also removes it."""
 
 import contextlib
+import ipaddress
 import subprocess
+from collections.abc import Sequence
 
+from mosec import _native
 from mosec._spec import ContainerSpec
+
+# Health checks pause while the runtime is asked, and a client waits forever for a daemon that hangs.
+_INSPECT_TIMEOUT = 2.0
+
+#: An IP address and a port.
+Listener = tuple[str, int]
 
 
 def start(container: ContainerSpec, host_port: int, arguments: list[str], directory: str) -> subprocess.Popen[bytes]:
@@ -19,8 +28,31 @@ def start(container: ContainerSpec, host_port: int, arguments: list[str], direct
     return client
 
 
+def find_listeners(container: ContainerSpec) -> list[Listener]:
+    """Returns the addresses on which the container listens, as far as this host can see them."""
+    command = [container["options"][0], "container", "inspect", "--format={{.State.Pid}} {{.Id}}", container["name"]]
+    try:
+        result = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_INSPECT_TIMEOUT, check=True
+        )
+        pid, container_id = result.stdout.split()
+        return _native.container_listeners(int(pid), container_id, container["port"])
+    except (OSError, subprocess.SubprocessError, ValueError):
+        return []
+
+
+def is_only_on_loopback(container: ContainerSpec, listeners: Sequence[Listener]) -> bool:
+    """Returns whether the server has opened its port in such a way that no request can ever arrive."""
+    hosts = [host for host, port in listeners if port == container["port"]]
+    return bool(hosts) and all(ipaddress.ip_address(host).is_loopback for host in hosts)
+
+
+def describe_listeners(container: ContainerSpec, listeners: Sequence[Listener]) -> str:
+    addresses = sorted({f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in listeners})
+    return f"the container listens on {', '.join(addresses)}{explain_silence(container)}"
+
+
 def explain_silence(container: ContainerSpec) -> str:
     return (
-        f"; help: requests go to port {container['port']} of the container, so the server must listen on 0.0.0.0 "
-        "instead of 127.0.0.1, and `port` must be its port"
+        f"; help: requests go to 0.0.0.0:{container['port']}, so listen on 0.0.0.0, and set `port` to the server's port"
     )

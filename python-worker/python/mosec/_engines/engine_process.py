@@ -4,6 +4,7 @@ When this process has ended, the node agent stops all that remain of the engine 
 """
 
 import contextlib
+import functools
 import http.client
 import os
 import queue
@@ -20,14 +21,17 @@ from collections.abc import Callable
 
 from mosec import _native
 from mosec._engines import container, interpreter, ports, reports
-from mosec._engines.health import HealthRule
+from mosec._engines.health import FAILED_SETUP, HealthRule
 from mosec._native import Channel
-from mosec._spec import StageSpec, WorkerSpec
+from mosec._spec import ContainerSpec, StageSpec, WorkerSpec
 from mosec.log import internal_logger
 
 # Pause between health checks while the engine starts, and the longest pause after that.
 _START_INTERVAL = 0.05
 _HEALTH_INTERVAL = 5.0
+# Time after which the log explains why an engine is not ready. The pause then doubles up to the second value.
+_FIRST_NOTE = 3.0
+_MAX_NOTE_PAUSE = 20.0
 # Maximum size that is read of the response to a health check.
 _MAX_HEALTH_BYTES = 64 * 1024
 _NO_RESPONSE = "did not respond"
@@ -57,7 +61,7 @@ def run(channel: Channel, spec: WorkerSpec) -> int:
         signal.signal(number, lambda _number, _frame: None)
     directory = channel.create_socket_dir()
     launch = spec.get("container")
-    address = _Address(directory, engine["command"], launch["port"] if launch else None)
+    address = _Address(directory, engine["command"], launch)
     try:
         if launch:
             process = container.start(launch, address.port, address.command, directory)
@@ -87,8 +91,10 @@ def run(channel: Channel, spec: WorkerSpec) -> int:
 class _Address:
     """Address on which the engine has to listen, and its command with this address."""
 
-    def __init__(self, directory: str, command: str, container_port: int | None = None) -> None:
-        """`container_port`: the value of `{port}` in a container, to which the runtime forwards `port`."""
+    def __init__(self, directory: str, command: str, launch: ContainerSpec | None = None) -> None:
+        """With `launch`, `{port}` is the port in the container, to which the runtime forwards `port`."""
+        self.launch = launch
+        container_port = launch["port"] if launch else None
         # llama.cpp only uses a Unix socket if the path has this ending.
         self._socket = os.path.join(directory, "engine.sock")
         self._activity = os.path.join(directory, _ACTIVITY_FILE)
@@ -167,8 +173,12 @@ def _supervise(
         return_code = process.wait()
         ends.put(reports.has_ended(return_code, is_ready.is_set()))
 
+    @functools.lru_cache(maxsize=1)  # no line is repeated
+    def note(reason: str) -> None:
+        internal_logger().info("%s not ready yet: %s", name, reason)
+
     def check_health() -> None:
-        problem = _wait_until_ready(address, health, timeout, start_timeout, rule.problem_at_start)
+        problem = _wait_until_ready(address, health, timeout, start_timeout, rule.problem_at_start, note)
         if problem is None:
             is_ready.set()
             internal_logger().info("%s engine is ready", name)
@@ -183,10 +193,11 @@ def _supervise(
 
 
 def _wait_until_ready(
-    address: _Address, health: str, timeout: float, start_timeout: float, judge: _Judge
+    address: _Address, health: str, timeout: float, start_timeout: float, judge: _Judge, note: Callable[[str], None]
 ) -> str | None:
-    """Waits for the first check that passes. Returns the problem if there is none."""
-    deadline = time.monotonic() + start_timeout
+    """Waits for the first check that passes. Returns the problem if there is none. `note` gets reasons for the wait."""
+    began = time.monotonic()
+    deadline, next_note = began + start_timeout, began + _FIRST_NOTE
     problem: str | None = _NO_RESPONSE
     while (left := deadline - time.monotonic()) > 0:
         with contextlib.suppress(TimeoutError):
@@ -198,6 +209,18 @@ def _wait_until_ready(
                 "the engine offers only gRPC or HTTP/2, but engines need HTTP/1.1: pass {port} or {socket} to its "
                 "option for HTTP, or serve the model with TensorMixin, which accepts gRPC"
             )
+        if problem.startswith(FAILED_SETUP):
+            return f"the engine cannot become ready: {health} {problem}"
+        if (now := time.monotonic()) >= next_note:
+            next_note = now + min(now - began, _MAX_NOTE_PAUSE)
+            if problem != _NO_RESPONSE:
+                note(f"{health} {problem}")
+            elif (launch := address.launch) and (listeners := container.find_listeners(launch)):
+                reason = container.describe_listeners(launch, listeners)
+                if container.is_only_on_loopback(launch, listeners):
+                    return reason
+                # Some servers open other ports while they load.
+                note(reason)
         time.sleep(_START_INTERVAL)
     return f"the engine was not ready within {start_timeout:g}s: {health} {problem}"
 

@@ -11,6 +11,10 @@ _MAX_SHOWN = 200
 _WORD_CHARACTER = r"[\w-]"
 # The state that servers such as Cog report instead of READY while all their places are taken.
 _BUSY_TEXT = "BUSY"
+# The state in which they stay if the model cannot be loaded.
+_FAILED_TEXT = "SETUP_FAILED"
+#: The beginning of a problem that waiting does not solve.
+FAILED_SETUP = "reports that the setup has failed"
 
 
 @dataclass(frozen=True)
@@ -24,6 +28,8 @@ class HealthRule:
     def problem_at_start(self, status: int, body: bytes) -> str | None:
         """Returns why the engine is not ready, or `None` if it is."""
         text = body.decode(errors="replace")
+        if self.texts and _has_words(text, _FAILED_TEXT):
+            return f"{FAILED_SETUP}: {_shorten(text)}"
         if status >= (400 if self.is_strict else 500):
             return f"responded with status {status}" + (f" and {_shorten(text)}" if self.texts else "")
         if self.texts and not any(_has_words(text, wanted) for wanted in self.texts):
