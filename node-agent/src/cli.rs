@@ -204,7 +204,8 @@ async fn check_containers(
     let name = runtime.name();
     anyhow::ensure!(
         runtime.is_installed(),
-        "--containers {name} needs the program `{name}` on the PATH of the agent: install it"
+        "--containers {name} needs the program `{name}` on the PATH of the agent: install it. If `docker` only \
+         starts Podman, use --containers podman"
     );
     let Some(isolation) = isolation else {
         return Ok(true);

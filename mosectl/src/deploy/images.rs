@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use anyhow::anyhow;
 use mosec_cli::failure::{Failure, Result};
 use mosec_cli::terminal::{print_to_stderr, sanitize};
-use mosec_provision::containers::registry::{Found, NotFound, find_digest, find_local_image};
+use mosec_provision::containers::registry::{Found, LocalImage, Logins, NotFound, Origin, find_digest};
 use mosec_provision::secrets::own_variable;
 use mosec_types::spec::{DEFAULT_REGISTRY, IMAGE_SECRET, ImageName};
 use mosec_types::{PipelineSpec, SecretName, StageSpec};
@@ -89,18 +89,35 @@ async fn find_pin(python: &str, at: &str, name: &str, secret: Option<&SecretName
     let failure = |problem: &str| Failure::from(anyhow!("{at}: cannot pin {name}: {}", sanitize(problem)));
     let parts = ImageName::parse(name).map_err(failure)?;
     let local = match parts.registry {
-        None | Some("localhost") => find_local_image(name).await,
+        None | Some("localhost") => LocalImage::find(name).await,
         Some(_) => None,
     };
+    let ask = async |name: &ImageName<'_>| {
+        find_digest(python, name, Logins::OfHost(secret))
+            .await
+            .map_err(|problem| {
+                failure(&problem).hint(format!(
+                    "mosectl needs Python 3.11 or later for this: set MOSEC_PYTHON, {OR_DIGEST}"
+                ))
+            })
+    };
     // A stranger may have an image with this name in the default registry.
-    if let Some(image) = local.as_ref().filter(|image| image.is_only_local) {
-        return Ok(pin_locally(at, name, &image.id, "it was built on this host"));
+    if let Some(image) = &local {
+        let id = image.id();
+        let by_id = ImageName {
+            digest: Some(&id),
+            ..parts.clone()
+        };
+        let reason = match image.origin() {
+            Origin::ThisHost => Some("it was built on this host".into()),
+            Origin::Unknown => ask(&by_id).await?.err().map(|reason| reason.problem),
+            Origin::Registry => None,
+        };
+        if let Some(reason) = reason {
+            return Ok(pin_locally(at, name, &id, &reason));
+        }
     }
-    let result = find_digest(python, &parts, secret).await.map_err(|problem| {
-        failure(&problem).hint(format!(
-            "mosectl needs Python 3.11 or later for this: set MOSEC_PYTHON, {OR_DIGEST}"
-        ))
-    })?;
+    let result = ask(&parts).await?;
     let reason = match result {
         Ok(found) => {
             print_to_stderr(&format!("pinned {name} to {}\n", found.digest));
@@ -109,7 +126,7 @@ async fn find_pin(python: &str, at: &str, name: &str, secret: Option<&SecretName
         Err(reason) => reason,
     };
     match local {
-        Some(image) => Ok(pin_locally(at, name, &image.id, &reason.problem)),
+        Some(image) => Ok(pin_locally(at, name, &image.id(), &reason.problem)),
         None => Err(failure(&reason.problem).hint(hint(&reason, &parts, secret))),
     }
 }

@@ -202,7 +202,14 @@ impl Service {
         if let Some((runtime, identity_dir)) = container_runtime.zip(identity_dir) {
             let lasting_dir = temp_code_dir.is_none().then_some(&*code_dir);
             let is_isolated = agent.config.isolation.is_some();
-            agent.containers = Some(Containers::open(runtime, identity_dir, lasting_dir, is_isolated)?);
+            let containers = Containers::open(
+                runtime,
+                identity_dir,
+                lasting_dir,
+                is_isolated,
+                &agent.config.python,
+            );
+            agent.containers = Some(containers?);
         }
         Ok(Self {
             agent,

@@ -29,10 +29,15 @@ const NO_PROGRAM: i32 = 127;
 const KILLED: i32 = 137;
 
 impl Agent {
+    /// Returns whether this is the agent of `python server.py`.
+    fn is_of_script(&self) -> bool {
+        self.code.is_none()
+    }
+
     pub(crate) fn containers(&self) -> anyhow::Result<&Arc<Containers>> {
-        self.containers.as_ref().context(match self.code {
-            Some(_) => "this node runs no images: start its agent with --containers docker or podman",
-            None => "an engine with an image needs `docker` or `podman` on the PATH: install one",
+        self.containers.as_ref().context(match self.is_of_script() {
+            false => "this node runs no images: start its agent with --containers docker or podman",
+            true => "an engine with an image needs `docker` or `podman` on the PATH: install one",
         })
     }
 }
@@ -79,7 +84,7 @@ impl Replica {
         };
         let mut variables = self.stage.env_of(self.id).cloned().unwrap_or_default();
         variables.retain(|name, _| !name.starts_with("MOSEC_INTERNAL_"));
-        if self.agent.code.is_none() {
+        if self.agent.is_of_script() {
             // It has the numbers of the host, and a container counts its own GPUs.
             variables.remove(VISIBLE_DEVICES);
         }
@@ -134,7 +139,7 @@ impl Replica {
 
     /// Returns the GPUs of the replica as the host names them. Only `python server.py` takes them from the `env`.
     fn gpu_ids(&self) -> Vec<String> {
-        let list = if self.agent.code.is_none() {
+        let list = if self.agent.is_of_script() {
             self.stage
                 .env_of(self.id)
                 .and_then(|env| env.get(VISIBLE_DEVICES).cloned())

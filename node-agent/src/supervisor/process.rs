@@ -119,19 +119,17 @@ pub(crate) fn worker_spec(
     let mut stage = StageSpec::clone(&replica.stage);
     // A container has its own files anyway.
     stage.private_directory &= container.is_none();
-    if stage.private_directory {
-        match &mut stage.engine {
-            Some(engine) => engine.command = format!("'{DIRECTORY_REMARK}' {}", engine.command),
-            None => stage.class += DIRECTORY_REMARK,
+    if let Some(engine) = &mut stage.engine {
+        let remarks = [
+            (stage.private_directory, DIRECTORY_REMARK),
+            (!engine.health_contains.is_empty(), HEALTH_REMARK),
+            (container.is_some(), IMAGE_REMARK),
+        ];
+        for (_, remark) in remarks.into_iter().filter(|(is_needed, _)| *is_needed) {
+            engine.command = format!("'{remark}' {}", engine.command);
         }
-    }
-    if let Some(engine) = &mut stage.engine
-        && !engine.health_contains.is_empty()
-    {
-        engine.command = format!("'{HEALTH_REMARK}' {}", engine.command);
-    }
-    if let Some(engine) = stage.engine.as_mut().filter(|_| container.is_some()) {
-        engine.command = format!("'{IMAGE_REMARK}' {}", engine.command);
+    } else if stage.private_directory {
+        stage.class += DIRECTORY_REMARK;
     }
     if stage.preload {
         stage.class += PRELOAD_REMARK;
@@ -524,7 +522,8 @@ fn runner_command(replica: &Replica, inputs: &Inputs, socket: OwnedFd) -> Comman
             command.env(READABLE_LOGS, "1");
         }
     }
-    if inputs.image.is_some() {
+    if let Some(image) = &inputs.image {
+        image.configure_client(&mut command);
         // With variables of the stage, a deployer would control the runtime. These are for `{model_dir}`.
         command.envs(inputs.models.for_container().variables);
         return command;

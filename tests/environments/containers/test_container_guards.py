@@ -1,6 +1,8 @@
 """A deployer controls the inside of a container, and nothing else. All paths and sockets belong to these tests."""
 
 import ctypes
+import json
+import shutil
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,7 +11,7 @@ from typing import Any
 import pytest
 from containers.nodes import Nodes
 from containers.registry import PASSWORD, PORT, TOKEN, Registry
-from containers.runtimes import Docker, RecordingClient
+from containers.runtimes import Docker, Podman, RecordingClient
 from kit import call
 
 # The version of Landlock, or -1.
@@ -196,10 +198,38 @@ def test_an_isolated_worker_cannot_reach_the_runtime(docker: Docker, image: str,
 
 @pytest.mark.long
 @pytest.mark.skipif(LANDLOCK < 2, reason="needs Landlock")
-def test_an_isolated_pipeline_cannot_borrow_the_private_image_of_another(docker: Docker, image: str) -> None:
-    with Nodes(docker) as cluster:
+@pytest.mark.parametrize("name", ["docker", "podman"])
+def test_an_isolated_pipeline_needs_its_own_login(
+    name: str, registry: Registry, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    """The node has logged in, and later also has the image."""
+    image, login = registry.push(f"borrowed-{name}:1", "one"), registry.login / "config.json"
+    for file in (".docker/config.json", ".config/containers/auth.json"):
+        (tmp_path / file).parent.mkdir(parents=True)
+        shutil.copy(login, tmp_path / file)
+    with Nodes(request.getfixturevalue(name)) as cluster:
         cluster.start(agents=0)
-        cluster.start_node(1, "--isolation=auto")
+        cluster.start_node(1, "--isolation=auto", env={"HOME": tmp_path, "DOCKER_AUTH_CONFIG": login.read_text()})
         cluster.wait_until_ready()
+        assert "image_secret" in cluster.refusal("first", image, image_secret=None)
         cluster.serve("owner", image)
         assert "image_secret" in cluster.refusal("other", image, image_secret=None)
+        cluster.serve("partner", image)
+
+
+def test_a_container_gets_no_proxy_of_the_node(docker: Docker, image: str, tmp_path: Path) -> None:
+    proxy = "http://node:made-up-password@127.0.0.1:9"
+    (tmp_path / "config.json").write_text(json.dumps({"proxies": {"default": {"httpProxy": proxy, "noProxy": "a"}}}))
+    with Nodes(docker, DOCKER_CONFIG=tmp_path) as cluster:
+        cluster.start()
+        cluster.serve("app", image, env={"NO_PROXY": "b"})
+        [variables] = docker.servers().values()
+    assert proxy not in variables.values() and variables["NO_PROXY"] == "b"
+
+
+@pytest.mark.long
+def test_an_image_cannot_ask_podman_for_the_variables_of_the_agent(podman: Podman, registry: Registry) -> None:
+    with Nodes(podman) as cluster:
+        cluster.start()
+        error = cluster.refusal("app", registry.push("curious:1", "one", Env=["PATH=/bin", registry.mark, "*"]))
+    assert "NAME=VALUE" in error, error

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from containers.nodes import Nodes
 from containers.registry import ARCHITECTURE, OTHER_ARCHITECTURE, PORT, Registry
-from containers.runtimes import Docker, RecordingClient
+from containers.runtimes import Docker, Podman, RecordingClient
 from kit import Load, fetch, fetch_text
 
 MIB = 1 << 20
@@ -50,6 +50,20 @@ def test_no_request_fails_during_an_update_a_rollback_and_a_drain(
         assert cluster.version("shop") == "shop-1"
         cluster.delete_pipelines()
         cluster.wait_for_containers(0)
+
+
+@pytest.mark.long
+def test_podman_mounts_model_files_and_secrets(podman: Podman, registry: Registry) -> None:
+    with Nodes(podman) as cluster:
+        cluster.start()
+        cluster.set_secret("key", "made-up-key")
+        settings = {"model_files": {"path": "labels"}, "env": {"KEY": {"secret_file": "key"}}}
+        manifest = cluster.manifest("app", registry.push("mounts:1", "one"), **settings)
+        (manifest["source"] / "labels").write_text("cat dog ")
+        cluster.deploy(manifest)
+        [container], [variables] = podman.ids(), podman.servers().values()
+        files = f"{variables['MOSEC_MODEL_DIR']}/labels", variables["KEY"]
+        assert podman.command("exec", container, "cat", *files) == "cat dog made-up-key"
 
 
 def test_a_container_gets_its_arguments_files_and_limits(cluster: Nodes, docker: Docker, registry: Registry) -> None:

@@ -29,9 +29,10 @@ def main(request: str) -> None:
 
 
 class _Tag:
-    """`variable`: the name of the variable that may have the login."""
+    """`variable`: the name of the variable that may have the login. `reads_files`: whether those of the host count."""
 
-    def __init__(self, registry: str, path: str, tag: str, variable: str | None) -> None:
+    def __init__(self, registry: str, path: str, tag: str, variable: str | None, reads_files: bool = True) -> None:
+        self._reads_files = reads_files
         self._registry, self._path, self._variable = canonical(registry), path, variable
         if self._registry == DEFAULT_REGISTRY:
             registry, self._path = _DEFAULT_API_HOST, path if "/" in path else f"library/{path}"
@@ -54,7 +55,7 @@ class _Tag:
             without_login = f"without a login, {error}"
         refused: list[str] = []
         problems: list[str] = []
-        for login in find_logins(self._registry, self._path, self._variable, problems):
+        for login in find_logins(self._registry, self._path, self._variable, self._reads_files, problems):
             try:
                 authorization = self._client.authorize(reply, self._scope, login)
                 return {"digest": self._digest_of(self._ask(reply.url, authorization)), "login": login.origin}

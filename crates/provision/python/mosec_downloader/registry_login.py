@@ -41,7 +41,9 @@ def canonical(registry: str) -> str:
     return DEFAULT_REGISTRY if registry.lower() in _DEFAULT_ALIASES else registry.lower()
 
 
-def find_logins(registry: str, path: str, variable: str | None, problems: list[str]) -> Iterator[Login]:
+def find_logins(
+    registry: str, path: str, variable: str | None, reads_files: bool, problems: list[str]
+) -> Iterator[Login]:
     """Yields the login in `variable` if that is set, and otherwise those of this host. Adds to `problems`."""
     if variable and (value := os.environ.get(variable)):
         user, colon, password = value.strip().partition(":")
@@ -49,7 +51,7 @@ def find_logins(registry: str, path: str, variable: str | None, problems: list[s
             raise DownloadError(f"expected USER:PASSWORD in {variable}, found no colon")
         yield Login(variable, user, password)
         return
-    for file in _config_files():
+    for file in _config_files() if reads_files else ():
         try:
             config = json.loads(file.read_bytes().strip() or "{}")
             login = _from_helper(config, registry, problems) or _from_entries(config, registry, path, file)

@@ -7,13 +7,17 @@ use mosec_types::spec::ImageSpec;
 use mosec_types::{PipelineName, Revision, Topology};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use tokio::process::Command;
 use tokio::sync::watch;
 
-use super::Containers;
-use super::pull::pull;
+use super::pull::{prove_access, pull};
 use super::records::save;
-use super::runtime::unless_missing;
+use super::runtime::{unless_missing, use_settings};
+use super::{Containers, Runtime};
 use crate::secrets::StageSecrets;
+
+/// A directory that does not exist, so that it has no settings.
+const NO_SETTINGS: &str = "/nonexistent";
 
 /// An image that the runtime has.
 #[derive(Debug, Clone)]
@@ -21,6 +25,18 @@ pub struct Image {
     pub(super) reference: String,
     /// The port inside its containers.
     pub port: u16,
+    /// The daemon that has the image. `None` for Podman.
+    pub(super) daemon_address: Option<String>,
+}
+
+impl Image {
+    /// Sets the variables for the client that runs the image. Docker would copy the proxies of its settings, with their
+    /// passwords, to the container.
+    pub fn configure_client(&self, command: &mut Command) {
+        if let Some(address) = &self.daemon_address {
+            use_settings(command, NO_SETTINGS.as_ref(), Some(address));
+        }
+    }
 }
 
 /// Output of `image inspect`.
@@ -30,13 +46,15 @@ struct Inspected {
     #[serde(default)]
     architecture: String,
     config: Option<InspectedConfig>,
+    repo_tags: Option<Vec<String>>,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct InspectedConfig {
     /// Has keys such as `80/tcp`.
     exposed_ports: Option<BTreeMap<String, IgnoredAny>>,
+    env: Option<Vec<String>>,
 }
 
 impl Containers {
@@ -64,35 +82,34 @@ impl Containers {
                 self.records.lock().record_pull(&reference);
                 save(&self.records).await?;
             }
-            pull(
-                self.runtime,
-                image,
-                secrets,
-                self.is_isolated,
-                found.is_some(),
-                progress,
-            )
-            .await?;
+            if found.is_some() && self.runtime == Runtime::Docker {
+                prove_access(&self.python, image, secrets).await?;
+            } else {
+                pull(self.runtime, image, secrets, self.is_isolated, progress).await?;
+            }
             found = inspect().await?;
         }
         let found = found.with_context(|| format!("the image {name} was removed after its download"))?;
         self.records.lock().record_use(&reference, pipeline, revision);
         save(&self.records).await?;
         check_processor(name, &found.architecture)?;
-        let exposed = found
-            .config
-            .and_then(|config| config.exposed_ports)
-            .unwrap_or_default();
-        let port = choose_port(image, exposed.keys().map(String::as_str))?;
-        Ok(Image { reference, port })
+        let config = found.config.unwrap_or_default();
+        if self.runtime == Runtime::Podman {
+            check_variables(name, &config.env.unwrap_or_default())?;
+        }
+        let exposed = config.exposed_ports.unwrap_or_default();
+        Ok(Image {
+            port: choose_port(image, exposed.keys().map(String::as_str))?,
+            daemon_address: self.runtime.daemon_address().await,
+            reference,
+        })
     }
 
     pub(super) async fn remove_unused_images(&self, topology: &Topology) {
         let mut unused = self.records.lock().unused(topology);
         unused.retain(|(reference, _)| !self.state.borrow().active.values().any(|it| it == reference));
         for (reference, is_pulled) in unused {
-            // Without `--force`, this leaves an image that has another name, and fails for one that has a container.
-            if is_pulled && let Err(error) = unless_missing(self.runtime.call(&["rmi", &reference]).await) {
+            if is_pulled && let Err(error) = self.remove_image(&reference).await {
                 tracing::debug!(reference, %error, "cannot remove an image");
                 continue;
             }
@@ -100,6 +117,27 @@ impl Containers {
             // After a restart, a record that is left is removed again.
             let _ = save(&self.records).await;
         }
+    }
+
+    /// Leaves an image to which someone has given a tag, because some runtimes would remove that too.
+    async fn remove_image(&self, reference: &str) -> anyhow::Result<()> {
+        let found = self.runtime.inspect::<Inspected>("image", reference).await?;
+        let tags = found.and_then(|it| it.repo_tags).unwrap_or_default();
+        if tags.iter().all(|tag| tag.contains('@')) {
+            // Without `--force`, this fails for an image that has a container.
+            unless_missing(self.runtime.call(&["rmi", reference]).await)?;
+        }
+        Ok(())
+    }
+}
+
+/// For an entry without a value, such as `*`, Podman before 5.8 copies variables of the agent to the container.
+fn check_variables(name: &str, entries: &[String]) -> anyhow::Result<()> {
+    match entries.iter().find(|entry| !entry.contains('=')) {
+        Some(entry) => {
+            bail!("expected NAME=VALUE in the variables of the image {name}, found {entry:?}: remove it")
+        }
+        None => Ok(()),
     }
 }
 

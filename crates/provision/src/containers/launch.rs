@@ -49,6 +49,7 @@ pub struct Plan<'a> {
 pub struct Launch {
     /// The program and its options.
     options: Vec<String>,
+    name: String,
     image: String,
     port: u16,
     /// Standard input of the program. It has the secrets.
@@ -87,7 +88,11 @@ impl Plan<'_> {
             _ => "void".into(),
         };
         variables.insert(NVIDIA_DEVICES.into(), devices);
-        options.extend(mounts.iter().map(|(target, source)| mount_option(source, target)));
+        options.extend(
+            mounts
+                .iter()
+                .map(|(target, source)| mount_option(runtime, source, target)),
+        );
         let mut env_file = String::new();
         for (name, value) in variables {
             match fits_into_line(&name, &value) {
@@ -97,6 +102,7 @@ impl Plan<'_> {
         }
         Ok(Launch {
             options,
+            name: name.into(),
             image: self.image.reference.clone(),
             port: self.image.port,
             env_file,
@@ -128,6 +134,8 @@ impl Plan<'_> {
             Runtime::Podman => {
                 // It would copy the proxies of the agent, with their passwords.
                 options.push("--http-proxy=false".into());
+                // Large servers need more than its default of 2,048 threads. Docker has no limit.
+                options.push("--pids-limit=-1".into());
                 options.extend(self.gpus.iter().map(|id| format!("--device=nvidia.com/gpu={id}")));
             }
         }
@@ -167,7 +175,7 @@ fn fits_into_line(name: &str, value: &str) -> bool {
     name.len() + value.len() < MAX_LINE_BYTES && !value.contains(['\n', '\r'])
 }
 
-fn mount_option(source: &Path, target: &Path) -> String {
+fn mount_option(runtime: Runtime, source: &Path, target: &Path) -> String {
     let field = |key: &str, path: &Path| {
         let text = format!("{key}={}", path.display());
         match text.contains([',', '"', '\n']) {
@@ -175,8 +183,14 @@ fn mount_option(source: &Path, target: &Path) -> String {
             false => text,
         }
     };
+    // SELinux, which Podman enforces by default, would deny the container access.
+    let label = if runtime == Runtime::Podman {
+        ",relabel=shared"
+    } else {
+        ""
+    };
     format!(
-        "--mount=type=bind,{},{},readonly",
+        "--mount=type=bind,{},{},readonly{label}",
         field("source", source),
         field("target", target)
     )
@@ -195,6 +209,7 @@ mod tests {
             image: &Image {
                 reference: "app".into(),
                 port: 80,
+                daemon_address: None,
             },
             stage: &stage,
             variables: variables
@@ -234,7 +249,7 @@ mod tests {
 
     #[test]
     fn a_path_cannot_add_a_field_to_a_mount() {
-        let option = mount_option("/a,source=/\"".as_ref(), "/b".as_ref());
+        let option = mount_option(Runtime::Docker, "/a,source=/\"".as_ref(), "/b".as_ref());
         assert_eq!(
             option,
             r#"--mount=type=bind,"source=/a,source=/""",target=/b,readonly"#

@@ -47,6 +47,8 @@ pub struct Containers {
     _owner_lock: Option<File>,
     /// Whether each pipeline must prove its own access to an image.
     is_isolated: bool,
+    /// The interpreter that asks a registry for this proof.
+    python: String,
     records: Mutex<Records>,
     state: watch::Sender<State>,
     needs_sweep: Notify,
@@ -72,16 +74,18 @@ impl Containers {
         Arc::new(Self::new(runtime))
     }
 
-    /// Creates the store of an agent. `identity_dir` tells it from the other agents of its host. `data_dir` keeps the
+    /// Creates the store of an agent. `identity_dir` distinguishes it from the other agents of its host. `data_dir` keeps the
     /// records of its images.
     pub fn open(
         runtime: Runtime,
         identity_dir: &Path,
         data_dir: Option<&Path>,
         is_isolated: bool,
+        python: &str,
     ) -> anyhow::Result<Arc<Self>> {
         let mut this = Self {
             is_isolated,
+            python: python.into(),
             records: Mutex::new(Records::load(data_dir)),
             ..Self::new(runtime)
         };
@@ -104,6 +108,7 @@ impl Containers {
             owner: format!("{:016x}", rand::random::<u64>()),
             _owner_lock: None,
             is_isolated: false,
+            python: String::new(),
             records: Mutex::default(),
             state: watch::Sender::default(),
             needs_sweep: Notify::new(),
@@ -189,7 +194,7 @@ mod tests {
     #[test]
     fn only_a_restart_inherits_the_containers_of_an_agent() {
         let [dir, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        let open = |dir: &Path| Containers::open(Runtime::Docker, dir, None, false).unwrap();
+        let open = |dir: &Path| Containers::open(Runtime::Docker, dir, None, false, "").unwrap();
         let first = open(dir.path());
         let owner = first.owner.clone();
         assert_ne!(open(dir.path()).owner, owner);
@@ -205,11 +210,11 @@ mod tests {
             |store: &Containers, gpus: &[String]| store.wait_for_gpus(gpus).now_or_never().is_some();
         let gpus = ["0".to_owned(), "1".to_owned()];
 
-        let without_records = Containers::open(Runtime::Docker, dir.path(), None, false).unwrap();
+        let without_records = Containers::open(Runtime::Docker, dir.path(), None, false, "").unwrap();
         assert!(!is_free(&without_records, &gpus) && is_free(&without_records, &[]));
         drop(without_records);
 
-        let unused = Containers::open(Runtime::Docker, dir.path(), Some(dir.path()), false).unwrap();
+        let unused = Containers::open(Runtime::Docker, dir.path(), Some(dir.path()), false, "").unwrap();
         assert!(is_free(&unused, &gpus));
         unused
             .state

@@ -1,11 +1,10 @@
 //! Pulls an image with the credentials of its stage, and reports the progress.
 
-use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use mosec_types::spec::{DEFAULT_REGISTRY, IMAGE_SECRET, ImageName, ImageSpec};
@@ -15,6 +14,8 @@ use tokio::process::Command;
 use tokio::sync::watch;
 
 use super::Runtime;
+use super::registry::{Logins, find_digest};
+use super::runtime::{SETTINGS_FILE, use_settings};
 use crate::secrets::StageSecrets;
 
 /// Docker stores the login for its default registry under this host.
@@ -22,14 +23,12 @@ const HUB_LOGIN_HOST: &str = "index.docker.io";
 /// Longest time without output. Runtimes print nothing during the transfer of a layer, which can have many gigabytes.
 const SILENCE_LIMIT: Duration = Duration::from_secs(2 * 60 * 60);
 
-/// Without `image_secret`, the runtime uses the login of this node, unless the pipeline `is_isolated`. If the image
-/// `is_cached`, this only proves that the registry gives it to the pipeline.
+/// Without `image_secret`, the runtime uses the login of this node, unless the pipeline `is_isolated`.
 pub(super) async fn pull(
     runtime: Runtime,
     image: &ImageSpec,
     secrets: &StageSecrets,
     is_isolated: bool,
-    is_cached: bool,
     progress: &watch::Sender<String>,
 ) -> anyhow::Result<()> {
     let name = ImageName::parse(&image.name).map_err(anyhow::Error::msg)?;
@@ -39,30 +38,27 @@ pub(super) async fn pull(
         false => format!("{registry}/{}:{}", name.path, name.tag.unwrap_or("latest")),
     };
     let mut command = runtime.command();
-    // Docker's `pull` does not ask the registry for a digest that it has.
-    if is_cached && runtime == Runtime::Docker {
-        command.args(["manifest", "inspect"]);
-        command.args(is_loopback(registry).then_some("--insecure"));
-    } else {
-        command.arg("pull");
-    }
-    command.arg(&reference);
+    command.args(["pull", &reference]);
 
-    // The directory of secrets is usually in memory, and the next agent removes it after a crash.
     let files = secrets.for_process()?;
     let login = secrets.value(IMAGE_SECRET);
-    let parent = files.dir().map_or_else(std::env::temp_dir, Path::to_owned);
-    let config_dir = tempfile::tempdir_in(parent).context("cannot create a temporary directory")?;
-    if login.is_some() || is_isolated {
-        let file = config_dir.path().join("config.json");
-        std::fs::write(&file, config_with(runtime, registry, login)?)?;
-        command
-            .env("DOCKER_CONFIG", config_dir.path())
-            .env("REGISTRY_AUTH_FILE", file);
-        // The directory also selects the daemon, as with Docker Desktop.
-        command.env_remove("DOCKER_CONTEXT");
-        command.envs(runtime.daemon_address().await.map(|it| ("DOCKER_HOST", it)));
-    }
+    let _settings = if login.is_some() || is_isolated {
+        // The directory of secrets is usually in memory, and the next agent removes it after a crash.
+        let parent = files.dir().map_or_else(std::env::temp_dir, Path::to_owned);
+        let dir = tempfile::tempdir_in(parent).context("cannot create a temporary directory")?;
+        std::fs::write(
+            dir.path().join(SETTINGS_FILE),
+            config_with(runtime, registry, login)?,
+        )?;
+        use_settings(
+            &mut command,
+            dir.path(),
+            runtime.daemon_address().await.as_deref(),
+        );
+        Some(dir)
+    } else {
+        None
+    };
 
     let report = |layers: String| drop(progress.send_replace(format!("pulling {}{layers}", image.name)));
     report(String::new());
@@ -70,21 +66,33 @@ pub(super) async fn pull(
         return Ok(());
     };
     let reason = files.mask.text(error.to_string());
-    let is_denied = ["denied", "auth", "no such manifest"]
-        .iter()
-        .any(|word| reason.contains(word));
+    let is_denied = ["denied", "auth"].iter().any(|word| reason.contains(word));
+    Err(cannot_pull(image, &reason, is_denied, login))
+}
+
+/// Asks the registry whether it gives an image to a pipeline. Docker's `pull` does not ask for a digest that it has.
+pub(super) async fn prove_access(
+    python: &str,
+    image: &ImageSpec,
+    secrets: &StageSecrets,
+) -> anyhow::Result<()> {
+    let reference = image.reference();
+    let name = ImageName::parse(&reference).map_err(anyhow::Error::msg)?;
+    let login = secrets.value(IMAGE_SECRET);
+    let found = find_digest(python, &name, Logins::Only(login)).await;
+    match found.map_err(anyhow::Error::msg)? {
+        Ok(_) => Ok(()),
+        Err(reason) => Err(cannot_pull(image, &reason.problem, reason.is_refused, login)),
+    }
+}
+
+fn cannot_pull(image: &ImageSpec, reason: &str, is_denied: bool, login: Option<&[u8]>) -> anyhow::Error {
     let hint = match (is_denied, login) {
         (false, _) => "",
         (true, None) => "; help: check the name, and set `image_secret` to a secret with USER:PASSWORD",
         (true, Some(_)) => "; help: check the name, and the value of `image_secret`",
     };
-    bail!("cannot pull {}: {reason}{hint}", image.name)
-}
-
-/// Returns whether Docker accepts plain HTTP from a registry without a setting.
-fn is_loopback(registry: &str) -> bool {
-    let host = registry.split_once(':').map_or(registry, |(host, _)| host);
-    host == "localhost" || host.parse().is_ok_and(|ip: Ipv4Addr| ip.is_loopback())
+    anyhow!("cannot pull {}: {reason}{hint}", image.name)
 }
 
 /// Returns the file that `docker login` would write.
@@ -97,10 +105,13 @@ fn config_with(runtime: Runtime, registry: &str, login: Option<&[u8]>) -> anyhow
     if login.is_some_and(|login| !login.contains(&b':')) {
         bail!("expected USER:PASSWORD in the secret that `image_secret` names, found no ':'");
     }
-    // Without an entry, Docker would ask the credential helper of the host.
-    let auth = login
-        .map(|login| BASE64_STANDARD.encode(login))
-        .unwrap_or_default();
+    let nobody: &[u8] = match runtime {
+        // Without an entry, it would ask the credential helper of the host.
+        Runtime::Docker => b"",
+        // After an empty entry, Podman 4.3 looks in other files. It takes a login without a user for an anonymous one.
+        Runtime::Podman => b":none",
+    };
+    let auth = BASE64_STANDARD.encode(login.unwrap_or(nobody));
     Ok(json!({"auths": {key: {"auth": auth}}}).to_string())
 }
 

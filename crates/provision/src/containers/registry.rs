@@ -1,13 +1,16 @@
 //! Finds out which image a name stands for, without pulling it (ADR 107).
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
 use std::time::Duration;
 
 use mosec_types::SecretName;
-use mosec_types::spec::{CONTAINER_RUNTIMES, DEFAULT_REGISTRY, ImageName};
+use mosec_types::spec::{DEFAULT_REGISTRY, ImageName};
 use serde::Deserialize;
 use serde_json::json;
 use tokio::process::Command;
 
+use super::Runtime;
 use crate::code::embedded::{add_program, modules};
 use crate::code::program::run_program;
 use crate::secrets::own_variable;
@@ -18,8 +21,17 @@ const MODULES: [(&str, &str); 10] = modules!("mosec_downloader":
 );
 /// The program has shorter limits for each request and each credential helper.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(300);
-/// The command of a runtime never ends if its daemon hangs.
-const RUNTIME_TIMEOUT: Duration = Duration::from_secs(20);
+/// Passes the login of [`Logins::Only`] to the program. Its errors show this name.
+const LOGIN_VARIABLE: &str = "image_secret";
+
+/// The logins to try if a registry needs one.
+#[derive(Clone, Copy)]
+pub enum Logins<'a> {
+    /// The variable of this secret, or else the logins of Docker and Podman.
+    OfHost(Option<&'a SecretName>),
+    /// This `USER:PASSWORD`, or none.
+    Only(Option<&'a [u8]>),
+}
 
 /// The current content of a tag.
 #[derive(Debug, Deserialize)]
@@ -46,8 +58,7 @@ enum Message {
     Failed(NotFound),
 }
 
-/// Asks the registry for the digest of a tag. If it needs a login, uses the variable of `secret`, or else the logins of
-/// Docker and Podman on this host.
+/// Asks the registry for the digest of a tag, or whether it has the digest in `name`.
 ///
 /// # Errors
 ///
@@ -55,15 +66,23 @@ enum Message {
 pub async fn find_digest(
     python: &str,
     name: &ImageName<'_>,
-    secret: Option<&SecretName>,
+    logins: Logins<'_>,
 ) -> Result<Result<Found, NotFound>, String> {
+    let mut command = Command::new(python);
+    let variable = match logins {
+        Logins::OfHost(secret) => secret.map(own_variable),
+        Logins::Only(login) => login.map(|login| {
+            command.env(LOGIN_VARIABLE, OsStr::from_bytes(login));
+            LOGIN_VARIABLE.into()
+        }),
+    };
     let request = json!({
         "registry": name.registry.unwrap_or(DEFAULT_REGISTRY),
         "path": name.path,
-        "tag": name.tag.unwrap_or("latest"),
-        "variable": secret.map(own_variable),
+        "tag": name.digest.or(name.tag).unwrap_or("latest"),
+        "variable": variable,
+        "reads_files": matches!(logins, Logins::OfHost(_)),
     });
-    let mut command = Command::new(python);
     // With these flags, Python imports only its standard library.
     command.args(["-I", "-S", "-Xutf8"]);
     add_program(&mut command, &MODULES, &request)?;
@@ -79,37 +98,67 @@ pub async fn find_digest(
     }
 }
 
-/// An image that Docker or Podman has on this host.
+/// An image that Docker or Podman has on this host. This is the output of `image inspect`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
 pub struct LocalImage {
-    pub id: String,
-    /// Whether it has certainly never been in a registry.
-    pub is_only_local: bool,
+    id: String,
+    repo_digests: Option<Vec<String>>,
 }
 
-pub async fn find_local_image(name: &str) -> Option<LocalImage> {
-    for runtime in CONTAINER_RUNTIMES {
-        let mut command = Command::new(runtime);
-        command.args([
-            "image",
-            "inspect",
-            "--format",
-            "{{.Id}} {{.RepoDigests}}",
-            "--",
-            name,
-        ]);
-        let Ok(result) = run_program(&mut command, RUNTIME_TIMEOUT).await else {
-            continue;
-        };
-        let (id, digests) = result.stdout.trim().split_once(' ').unwrap_or_default();
-        // Podman omits the algorithm, and lists the images that it has built below `localhost`.
-        let hash = id.trim_start_matches("sha256:");
-        let mut digests = digests.trim_matches(['[', ']']).split_whitespace();
-        if result.status.success() && hash.len() == 64 && hash.bytes().all(|it| it.is_ascii_hexdigit()) {
-            return Some(LocalImage {
-                id: format!("sha256:{hash}"),
-                is_only_local: digests.all(|digest| digest.starts_with("localhost/")),
-            });
+/// The source of a [`LocalImage`].
+#[derive(Debug, PartialEq, Eq)]
+pub enum Origin {
+    ThisHost,
+    Registry,
+    /// The image store of containerd, which is the default since Docker 29, lists the ID as a digest for all images.
+    Unknown,
+}
+
+impl LocalImage {
+    pub async fn find(name: &str) -> Option<Self> {
+        for runtime in Runtime::ALL {
+            if let Ok(Some(image)) = runtime.inspect("image", name).await {
+                return Some(image);
+            }
+        }
+        None
+    }
+
+    pub fn id(&self) -> String {
+        // Podman omits the algorithm.
+        format!("sha256:{}", self.id.trim_start_matches("sha256:"))
+    }
+
+    pub fn origin(&self) -> Origin {
+        let digests = self.repo_digests.as_deref().unwrap_or_default();
+        // Podman lists the images that it has built below `localhost`.
+        if digests.iter().all(|digest| digest.starts_with("localhost/")) {
+            Origin::ThisHost
+        } else if digests.iter().all(|digest| digest.ends_with(&self.id())) {
+            Origin::Unknown
+        } else {
+            Origin::Registry
         }
     }
-    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_digest_shows_a_pull_only_if_it_is_not_the_id() {
+        for (id, digests, expected) in [
+            ("sha256:1", json!(null), Origin::ThisHost),
+            ("sha256:1", json!([]), Origin::ThisHost),
+            ("1", json!(["localhost/app@sha256:2"]), Origin::ThisHost),
+            ("sha256:1", json!(["team/app@sha256:2"]), Origin::Registry),
+            ("sha256:1", json!(["team/app@sha256:1"]), Origin::Unknown),
+        ] {
+            let image: LocalImage =
+                serde_json::from_value(json!({"Id": id, "RepoDigests": digests})).unwrap();
+            assert_eq!((image.id(), image.origin()), ("sha256:1".into(), expected));
+        }
+    }
 }

@@ -1,6 +1,8 @@
 //! Calls the command of a container runtime. It gets the environment of the agent, and never that of a pipeline.
 
-use std::path::PathBuf;
+use std::fs::File;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -12,6 +14,8 @@ use crate::inherited_env::InheritedEnv;
 
 /// Time limit for a command that transfers no data. A client waits forever for a daemon that hangs.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// The file with the logins in a directory of settings.
+pub(super) const SETTINGS_FILE: &str = "config.json";
 /// Sockets and credentials of both runtimes, below `/run` or `$XDG_RUNTIME_DIR`.
 const RUNTIME_FILES: [&str; 5] = ["docker.sock", "docker", "containerd", "podman", "containers"];
 /// Credentials and images below the home directory.
@@ -25,16 +29,19 @@ pub enum Runtime {
 }
 
 impl Runtime {
+    pub(super) const ALL: [Self; 2] = [Self::Docker, Self::Podman];
+
     /// Returns the first runtime on the `PATH`.
     pub fn find() -> Option<Self> {
-        [Self::Docker, Self::Podman]
-            .into_iter()
-            .find(|it| it.is_installed())
+        Self::ALL.into_iter().find(|it| it.is_installed())
     }
 
+    /// A `docker` that only starts Podman does not count, because Podman needs other options for GPUs.
     pub fn is_installed(self) -> bool {
         let path = std::env::var_os("PATH").unwrap_or_default();
-        std::env::split_paths(&path).any(|dir| dir.join(self.name()).is_file())
+        let mut programs = std::env::split_paths(&path).map(|dir| dir.join(self.name()));
+        let program = programs.find(|program| program.is_file());
+        program.is_some_and(|program| self == Self::Podman || !starts_podman(&program))
     }
 
     pub fn name(self) -> &'static str {
@@ -142,7 +149,27 @@ impl Runtime {
     }
 }
 
-/// Only the text tells a missing object from other errors.
+/// Makes a client ignore the logins and proxies of this host, and read its settings from `dir`.
+///
+/// `daemon_address` is needed because the settings also select the daemon, as with Docker Desktop.
+pub(super) fn use_settings(command: &mut Command, dir: &Path, daemon_address: Option<&str>) {
+    command
+        .env("DOCKER_CONFIG", dir)
+        .env("REGISTRY_AUTH_FILE", dir.join(SETTINGS_FILE))
+        .env_remove("DOCKER_AUTH_CONFIG")
+        .env_remove("DOCKER_CONTEXT")
+        .envs(daemon_address.map(|address| ("DOCKER_HOST", address)));
+}
+
+/// Recognizes a link to Podman, and a script like that of the package `podman-docker`.
+fn starts_podman(program: &Path) -> bool {
+    let mut start = Vec::new();
+    let _ = File::open(program).and_then(|file| file.take(4096).read_to_end(&mut start));
+    let is_script = start.starts_with(b"#!") && String::from_utf8_lossy(&start).contains("podman");
+    is_script || program.canonicalize().is_ok_and(|it| it.ends_with("podman"))
+}
+
+/// Only its text distinguishes the error for a missing object.
 pub(super) fn unless_missing(result: anyhow::Result<String>) -> anyhow::Result<Option<String>> {
     let is_missing = |error: &anyhow::Error| {
         let text = error.to_string().to_lowercase();
@@ -153,5 +180,28 @@ pub(super) fn unless_missing(result: anyhow::Result<String>) -> anyhow::Result<O
     match result {
         Err(error) if is_missing(&error) => Ok(None),
         result => result.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn podman_is_not_taken_for_docker() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name: &str, content: &str| {
+            std::fs::write(dir.path().join(name), content).unwrap();
+            dir.path().join(name)
+        };
+        let link = dir.path().join("link");
+        std::os::unix::fs::symlink(write("podman", "ELF"), &link).unwrap();
+        assert!(starts_podman(&link));
+        assert!(starts_podman(&write(
+            "a",
+            "#!/bin/sh\nexec /usr/bin/podman \"$@\"\n"
+        )));
+        assert!(!starts_podman(&write("b", "#!/bin/sh\nexec docker.io \"$@\"\n")));
+        assert!(!starts_podman(&write("c", "ELF podman")));
     }
 }
