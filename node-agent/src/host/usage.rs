@@ -107,6 +107,7 @@ fn read_totals(groups: &BTreeSet<u32>, containers: &BTreeMap<u32, u32>) -> BTree
     let processes = Vec::from_iter(host::pids().into_iter().filter_map(host::process));
     let parents: HashMap<_, _> = processes
         .iter()
+        .filter(|_| !containers.is_empty())
         .map(|it| (it.pid.as_raw_pid(), it.parent))
         .collect();
     let mut totals = BTreeMap::new();
