@@ -202,7 +202,7 @@ impl Renewer {
                 (self.renewal_pause, self.saved_ca_pem) = (Pause::begin(Duration::ZERO), None);
                 match self.identity.current().validity().check(SystemTime::now()) {
                     Ok(()) => Duration::ZERO,
-                    // A clock is wrong, and more joins would only use up the token. Attempts without it go on, because
+                    // A clock is wrong, and more joins would only use up the token. Attempts without it continue, because
                     // it may be a member's clock, and because they keep this process in the status.
                     Err(_) => {
                         self.next_token_use = Instant::now() + MAX_PAUSE;

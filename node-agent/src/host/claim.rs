@@ -88,7 +88,7 @@ impl DataDir {
 
     /// Records that the run `incarnation` holds the lock. Returns the run that held it before, which has therefore ended.
     ///
-    /// Returns `None` after a reboot and in a copy of the directory, where that run may continue on another host.
+    /// Returns `None` after a reboot and in a copy of the directory, because that run may continue on another host.
     pub(crate) fn replace_run(&self, incarnation: Incarnation) -> Option<Incarnation> {
         let (boot, file) = (mosec_os::host::boot_id()?, self.lock.metadata().ok()?);
         let lock_id = format!("{} {} {} ", boot.trim(), file.dev(), file.ino());

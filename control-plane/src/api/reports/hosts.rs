@@ -57,7 +57,7 @@ pub(crate) async fn report_locked_out(api: &Api, certificate: &Certificate, cloc
     let _ = tokio::time::timeout(REPORT_INTERVAL, send_report(api, &report, Some(locked_out))).await;
 }
 
-/// Returns the time of the cluster on any member, or `None` if no leader tells it soon.
+/// Returns the time of the cluster on any member, or `None` if no leader responds soon.
 pub(crate) async fn ask_cluster_time(api: &Api) -> Option<SystemTime> {
     let report = api.host.report();
     let response = tokio::time::timeout(REPORT_INTERVAL, send_report(api, &report, None)).await;

@@ -1,4 +1,4 @@
-"""Tells the agent which step an installation has reached. `code/progress.rs` reads these lines.
+"""Reports to the agent which step an installation has reached. `code/progress.rs` reads these lines.
 
 Steps are our own words and names of packages, because the output of installers may contain credentials.
 """

@@ -37,7 +37,7 @@ use crate::routing::route::Route;
 use crate::shared::Shared;
 use crate::{access_log, pages};
 
-/// Selects the route of a request whose path alone does not decide about it.
+/// Selects the route of a request for which the path is not enough.
 ///
 /// # Errors
 ///

@@ -28,7 +28,7 @@ pub(crate) struct Starter {
     pub(crate) name: String,
     /// Whether running the script would start its own server, and so never end.
     starts_itself: bool,
-    /// What the user must do first. These lines become comments.
+    /// Steps that the user must take first. These lines become comments.
     notes: Vec<String>,
     packages: Section,
     stage: Section,

@@ -1,4 +1,4 @@
-"""An engine that tells who it is, and what it has received."""
+"""An engine that responds with its name, and with what it has received."""
 
 import json
 import os
