@@ -18,6 +18,10 @@ bench-model: $(MODELS)/.wheel $(REFERENCE)/.installed ## compare a real model al
 bench-queries: $(MODELS)/.wheel ## measure queries beside a long list, with a real model
 	PYTHONPATH=bench/support $(MODELS)/bin/python bench/inference/embeddings.py queries
 
+bench-containers: $(VENV)/.test $(if $(MEASURE),,install-wheel) $(REFERENCE)/.installed ## compare engines in containers with the same ones outside (needs root, wrk, and what .ci/docker installs)
+	PYTHONPATH=bench/support:tests/support:tests/environments unshare --net sh -c \
+	  'ip link set lo up && exec $(BIN)/python bench/inference/in_container.py $(or $(MEASURE),$(VENV)) $(CONTAINERS_ARGS)'
+
 bench-autoscaling: target/autoscaling-venv/.wheel ## compare autoscaling with Ray Serve (needs unshare and ip)
 	PYTHONPATH=bench/support target/autoscaling-venv/bin/python bench/autoscaling/compare.py
 

@@ -95,14 +95,14 @@ async def tokens_per_second(address: Address) -> float:
     return STREAMS * LONG_TOKENS / (time.perf_counter() - start)
 
 
-async def generate(address: Address, tokens: int) -> float:
+async def generate(address: Address, tokens: int, host: str = "bench") -> float:
     """Reads and checks a stream on a new connection. Returns the seconds from connecting to the first token.
 
     Uses no HTTP library, because it would need more time than the gateway.
     """
     after = random.randint(1, LAST_NUMBER)
     body = request_body(after, tokens)
-    request = f"POST {PATH} HTTP/1.1\r\nhost: bench\r\ncontent-length: {len(body)}\r\n\r\n".encode() + body
+    request = f"POST {PATH} HTTP/1.1\r\nhost: {host}\r\ncontent-length: {len(body)}\r\n\r\n".encode() + body
     start = time.perf_counter()
     if isinstance(address, Path):
         reader, writer = await asyncio.open_unix_connection(address)

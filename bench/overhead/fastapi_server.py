@@ -28,8 +28,9 @@ SERVICES = {"echo": echo, "upload": upload, "transfer": transfer}
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("service", choices=SERVICES)
+    parser.add_argument("--host", default="127.0.0.1")
     parser.add_argument("--port", type=int, required=True)
     options = parser.parse_args()
     app = FastAPI()
     app.post("/inference")(SERVICES[options.service])
-    uvicorn.run(app, port=options.port, access_log=False)  # the other servers write none
+    uvicorn.run(app, host=options.host, port=options.port, access_log=False)  # the other servers write none

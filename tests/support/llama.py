@@ -1,4 +1,4 @@
-"""Serves a GGUF file with the HTTP server of llama.cpp: `llama.py MODEL SOCKET`.
+"""Serves a GGUF file with the HTTP server of llama.cpp: `llama.py MODEL SOCKET`, or with `HOST:PORT`.
 
 The field `model` of a response is `REVISION/PID`, so that a client can tell which process has responded.
 """
@@ -15,7 +15,10 @@ TOKENS_PER_SLOT = 256
 if __name__ == "__main__":
     parameters = xllamacpp.CommonParams()
     parameters.model.path = sys.argv[1]
-    parameters.hostnames = [sys.argv[2]]
+    host, _, port = sys.argv[2].partition(":")
+    parameters.hostnames = [host]
+    if port:
+        parameters.port = int(port)
     parameters.model_alias = {f"{os.environ.get('REVISION', '')}/{os.getpid()}"}
     parameters.n_parallel = SLOTS
     parameters.n_ctx = SLOTS * TOKENS_PER_SLOT

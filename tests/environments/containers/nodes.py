@@ -6,7 +6,7 @@ from typing import Any
 
 from containers.registry import CREDENTIALS
 from containers.runtimes import PATH, Runtime
-from kit import TIMEOUT, Cluster, Process, fetch_text
+from kit import PROGRAMS, TIMEOUT, Cluster, Process, fetch_text
 
 SERVICE = Path(__file__).parent / "service"
 
@@ -14,8 +14,8 @@ SERVICE = Path(__file__).parent / "service"
 class Nodes(Cluster):
     """The deployer has logged in to the registry. The nodes have not, so they need the secret `registry`."""
 
-    def __init__(self, runtime: Runtime, **env: object) -> None:
-        super().__init__(env={"PATH": PATH, **runtime.variables, **env}, inherit=False)
+    def __init__(self, runtime: Runtime, programs: Path = PROGRAMS, **env: object) -> None:
+        super().__init__(programs=programs, env={"PATH": PATH, **runtime.variables, **env}, inherit=False)
         self.runtime = runtime
 
     def start(self, agents: int = 1, gateways: int = 1) -> None:
@@ -35,7 +35,7 @@ class Nodes(Cluster):
     def set_secret(self, name: str, value: str) -> None:
         self.mosectl("secret", "set", name, "--raw", input=value)
 
-    def manifest(self, name: str, image: str, **settings: object) -> dict[str, Any]:
+    def manifest(self, name: str, image: str | None, **settings: object) -> dict[str, Any]:
         """Returns a pipeline that serves an image at `/` of the host `NAME.test`."""
         source = self.directory / "sources" / name
         source.mkdir(parents=True, exist_ok=True)
