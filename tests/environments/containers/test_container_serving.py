@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 from containers.nodes import Nodes
 from containers.registry import ARCHITECTURE, OTHER_ARCHITECTURE, PORT, Registry
@@ -94,6 +95,15 @@ def test_a_container_gets_its_arguments_files_and_limits(cluster: Nodes, docker:
     cluster.mosectl("delete", "app")
     cluster.wait_for_containers(0)
     cluster.wait_until(lambda: not docker.command("volume", "ls", "--quiet"), "no volume")
+
+
+def test_requests_do_not_pass_the_proxy_of_docker(cluster: Nodes, docker: Docker, registry: Registry) -> None:
+    cluster.serve("app", registry.push("direct:1", "one"))
+    children = psutil.Process(docker.daemons["dockerd"].pid).children()
+    [proxy] = [child for child in children if child.name() == "docker-proxy"]
+    proxy.kill()
+    assert cluster.version("app") == "one"
+    assert [(each["restarts"], each["warnings"]) for each in cluster.replicas("app")] == [(0, [])]
 
 
 def test_keys_jobs_and_scaling_to_zero(cluster: Nodes, registry: Registry) -> None:

@@ -20,7 +20,8 @@ const PAUSES: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(60)];
 impl Run<'_> {
     /// Begins to watch the ports of an engine that is about to be ready at `address`, so that `deploy` sees the first result.
     pub(super) async fn watch_ports(&mut self, address: &str) {
-        if self.replica.stage.engine.is_none() {
+        // A container has its own network.
+        if self.replica.stage.engine.is_none() || self.replica.stage.image().is_some() {
             return;
         }
         let mut watch = PortWatch {

@@ -4,6 +4,8 @@ import contextlib
 import ipaddress
 import subprocess
 from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
 
 from mosec import _native
 from mosec._spec import ContainerSpec
@@ -13,6 +15,14 @@ _INSPECT_TIMEOUT = 2.0
 
 #: An IP address and a port.
 Listener = tuple[str, int]
+
+
+class _Inspected(NamedTuple):
+    pid: int
+    #: The IP address in the network of the runtime.
+    host: str | None
+    #: Empty if the processes are not those of this host.
+    listeners: list[Listener]
 
 
 def start(container: ContainerSpec, host_port: int, arguments: list[str], directory: str) -> subprocess.Popen[bytes]:
@@ -30,15 +40,36 @@ def start(container: ContainerSpec, host_port: int, arguments: list[str], direct
 
 def find_listeners(container: ContainerSpec) -> list[Listener]:
     """Returns the addresses on which the container listens, as far as this host can see them."""
-    command = [container["options"][0], "container", "inspect", "--format={{.State.Pid}} {{.Id}}", container["name"]]
+    found = _inspect(container)
+    return found.listeners if found else []
+
+
+def find_own_address(container: ContainerSpec) -> Listener | None:
+    """Returns the address of the server in the network of the runtime, if that is a network of this host.
+
+    It is not for a runtime in a virtual machine or without root. The same address could then be that of a stranger.
+    """
+    found = _inspect(container)
+    if not found or not found.listeners or not found.host:
+        return None
+    with contextlib.suppress(OSError):
+        if Path(f"/proc/{found.pid}/uid_map").read_text() == Path("/proc/self/uid_map").read_text():
+            return found.host, container["port"]
+    return None
+
+
+def _inspect(container: ContainerSpec) -> _Inspected | None:
+    fields = "{{.State.Pid}} {{.Id}} {{range .NetworkSettings.Networks}}{{.IPAddress}} {{end}}"
+    command = [container["options"][0], "container", "inspect", f"--format={fields}", container["name"]]
     try:
         result = subprocess.run(
             command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_INSPECT_TIMEOUT, check=True
         )
-        pid, container_id = result.stdout.split()
-        return _native.container_listeners(int(pid), container_id, container["port"])
+        pid, container_id, *hosts = result.stdout.split()
+        listeners = _native.container_listeners(int(pid), container_id, container["port"])
     except (OSError, subprocess.SubprocessError, ValueError):
-        return []
+        return None
+    return _Inspected(int(pid), hosts[0] if hosts else None, listeners)
 
 
 def is_only_on_loopback(container: ContainerSpec, listeners: Sequence[Listener]) -> bool:

@@ -32,6 +32,8 @@ _HEALTH_INTERVAL = 5.0
 # Time after which the log explains why an engine is not ready. The pause then doubles up to the second value.
 _FIRST_NOTE = 3.0
 _MAX_NOTE_PAUSE = 20.0
+# Time limit for a connection to a container, which a firewall may drop.
+_PROBE_TIMEOUT = 1.0
 # Maximum size that is read of the response to a health check.
 _MAX_HEALTH_BYTES = 64 * 1024
 _NO_RESPONSE = "did not respond"
@@ -105,11 +107,21 @@ class _Address:
         for placeholder, value in values.items():
             self.command = [argument.replace(placeholder, value) for argument in self.command]
         self.command = [_MODEL_DIR.sub(_model_dir, argument) for argument in self.command]
-        self.text = f"127.0.0.1:{self.port}" if self._is_tcp else self._socket
+        self._tcp = ("127.0.0.1", self.port)
+
+    @property
+    def text(self) -> str:
+        return f"{self._tcp[0]}:{self._tcp[1]}" if self._is_tcp else self._socket
+
+    def bypass_published_port(self) -> None:
+        """Connects to a container directly if that works, because Docker passes each connection through a proxy."""
+        if self.launch and (own := container.find_own_address(self.launch)):
+            with contextlib.suppress(OSError), socket.create_connection(own, _PROBE_TIMEOUT):
+                self._tcp = own
 
     def _connect(self, timeout: float) -> socket.socket:
         if self._is_tcp:
-            return socket.create_connection(("127.0.0.1", self.port), timeout)
+            return socket.create_connection(self._tcp, timeout)
         connection = socket.socket(socket.AF_UNIX)
         connection.settimeout(timeout)
         try:
@@ -181,6 +193,7 @@ def _supervise(
         problem = _wait_until_ready(address, health, timeout, start_timeout, rule.problem_at_start, note)
         if problem is None:
             is_ready.set()
+            address.bypass_published_port()
             internal_logger().info("%s engine is ready", name)
             channel.report_engine_ready(address.text)
             problem = _wait_until_unhealthy(address, health, timeout, rule.problem_in_service)
