@@ -9,6 +9,9 @@ use crate::report::status::{Report, balance, health, table};
 use crate::watch;
 use crate::watch::Watch;
 
+/// Number of pipelines whose history is read for the names of stopping workers. Each takes a call.
+const MAX_HISTORIES: usize = 20;
+
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -56,17 +59,35 @@ pub(crate) async fn run(args: Args) -> Result {
 /// Asks the leader about an uneven cluster, because labels or resources may allow no other distribution.
 async fn fetch_with_advice(cluster: &Cluster) -> Result<Report> {
     let mut report = fetch_report(cluster).await?;
-    if balance::uneven_nodes(&report).is_some() {
+    if balance::is_uneven(&report) {
         // Earlier releases lack this call.
         let planned = cluster.client.plan_moves().await.unwrap_or_default();
-        report.can_rebalance = !planned.moves.is_empty();
+        report.balance_advice = balance::advice(&report, &planned.moves);
+    }
+    // The revision of a stopping worker has usually been replaced by one of the newest.
+    let mut newest = Vec::from_iter(report.pipelines.iter().map(|it| (it.revision, it.name.clone())));
+    newest.sort_unstable_by(|a, b| b.cmp(a));
+    for (_, name) in newest.into_iter().take(MAX_HISTORIES) {
+        if let Ok(name) = name.parse() {
+            name_stopping_workers(cluster, &mut report, &name).await;
+        }
     }
     Ok(report)
 }
 
-/// Also leaves out the stopping workers of other pipelines. Only the history tells the owner of a removed revision.
+/// Also leaves out the stopping workers of other pipelines.
 async fn fetch_for_pipeline(cluster: &Cluster, name: &PipelineName) -> Result<Report> {
     let mut report = fetch_pipeline_report(cluster, name).await?;
+    name_stopping_workers(cluster, &mut report, name).await;
+    for node in &mut report.nodes {
+        node.leaving_workers
+            .retain(|worker| worker.pipeline.as_ref() == Some(name));
+    }
+    Ok(report)
+}
+
+/// Names the workers of the removed revisions of a pipeline, which only its history lists.
+async fn name_stopping_workers(cluster: &Cluster, report: &mut Report, name: &PipelineName) {
     let workers = report.nodes.iter_mut().flat_map(|node| &mut node.leaving_workers);
     let unnamed = Vec::from_iter(workers.filter(|worker| worker.pipeline.is_none()));
     if !unnamed.is_empty() {
@@ -77,9 +98,4 @@ async fn fetch_for_pipeline(cluster: &Cluster, name: &PipelineName) -> Result<Re
             worker.pipeline = is_own.then(|| name.clone());
         }
     }
-    for node in &mut report.nodes {
-        node.leaving_workers
-            .retain(|worker| worker.pipeline.as_ref() == Some(name));
-    }
-    Ok(report)
 }

@@ -73,6 +73,17 @@ def test_nine_replicas_are_spread_without_a_failed_request(cluster: Cluster) -> 
     assert "rebalance the nodes (moves: 4)" in cluster.mosectl("audit")
 
 
+def test_a_stage_that_shrinks_after_the_moves_keeps_both_nodes(cluster: Cluster) -> None:
+    cluster.start()
+    deploy(cluster, "app", {"replicas": 3})
+    add_agent(cluster)
+    assert f"all replicas of app stage s0 are on node agent-1: {ADVICE}" in cluster.mosectl("status")
+    cluster.mosectl("node", "rebalance")
+    cluster.mosectl("scale", "app", "s0=2")
+    assert replicas_by_node(cluster) == {"agent-1": {"app": 1}, "agent-2": {"app": 1}}
+    assert ADVICE not in cluster.mosectl("status")
+
+
 @pytest.mark.long
 def test_replicas_return_to_a_killed_agent_although_the_leader_changes() -> None:
     with Cluster(members=3) as cluster:

@@ -161,6 +161,7 @@ def test_sessions_of_a_replaced_revision_do_not_count_for_rollouts(cluster: Clus
     wait_until(lambda: lists_old_process("app"), "the status lists the old process")
     cluster.deploy(manifest("field", replicas=1, pipeline="other"))
     assert lists_old_process() and not lists_old_process("other")
+    assert re.search(rf"^app .* draining +{pid}\b", cluster.mosectl("status"), re.MULTILINE)
     for _ in range(3):
         assert fetch(f"{cluster.url}/header/x?broken={old.pid}", headers=old.headers).status == 500
         old.check(cluster.url)

@@ -249,6 +249,6 @@ fn replicas_on(report: &Report, node: &NodeId) -> Vec<String> {
     let node_report = report.nodes.iter().find(|report| report.name == node.as_str());
     let leaving = node_report.map_or(0, |report| report.leaving);
     placed
-        .chain((0..leaving).map(|_| "a replica that is finishing its requests".to_owned()))
+        .chain((0..leaving).map(|_| "a replica that is finishing its requests, jobs or sessions".to_owned()))
         .collect()
 }

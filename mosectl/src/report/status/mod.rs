@@ -62,9 +62,9 @@ pub struct Report {
     pub(crate) former: Vec<FormerHistoryReport>,
     /// All revisions of all pipelines.
     pub pipelines: Vec<RevisionReport>,
-    /// Whether the leader would move replicas to spread them. Only `mosectl status` asks.
+    /// The advice to spread the replicas, if the leader would move some. Only `mosectl status` asks.
     #[serde(skip)]
-    pub(crate) can_rebalance: bool,
+    pub(crate) balance_advice: Option<String>,
 }
 
 /// Member of the control plane.
@@ -377,7 +377,7 @@ impl TryFrom<proto::StatusResponse> for Report {
             hosts: response.hosts.iter().map(Into::into).collect(),
             warnings: hosts::warnings(&response.hosts, &response.expiries),
             history: (response.history > 0).then(|| former_history::format_history_id(response.history)),
-            can_rebalance: false,
+            balance_advice: None,
             former: response
                 .former
                 .into_iter()

@@ -14,7 +14,7 @@ use super::jobs::append_jobs;
 use super::load_table::append_load;
 use super::templates::template_table;
 use super::warnings::append_warnings;
-use super::{Report, RevisionReport, balance, scaling};
+use super::{Report, RevisionReport, scaling};
 use crate::report::status::node_list::{append_node_problems, describe_health};
 use crate::report::{former_history, images};
 
@@ -37,7 +37,7 @@ pub(crate) fn render(report: &Report) -> String {
     append_section(&mut text, template_table(&report.pipelines), "");
     append_section(&mut text, node_table(report), "no nodes");
     append_node_problems(&mut text, &report.nodes);
-    balance::append_advice(&mut text, report);
+    text.extend(report.balance_advice.as_deref());
     append_section(&mut text, gateway_table(report), "");
     append_section(&mut text, member_table(report), "");
     append_jobs(&mut text, &report.pipelines);

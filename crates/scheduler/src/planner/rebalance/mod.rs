@@ -213,13 +213,18 @@ impl<'a> Balancer<'a> {
     }
 
     /// Moves each replica for which another node has fewer replicas of its stage. The fullest nodes give first.
+    ///
+    /// A node keeps its first replica, and gives the next ones, because a stage that shrinks keeps its lowest numbers.
     fn spread_stages(&mut self, revision: &mut Movable<'a>) {
-        let mut counts = BTreeMap::new();
-        let mut replicas = Vec::from_iter(revision.unmoved.iter().map(|&at| {
-            let count: &mut u32 = counts.entry((at.stage, &at.node)).or_default();
-            *count += 1;
-            (*count, at)
-        }));
+        let mut by_node: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for &at in &revision.unmoved {
+            by_node.entry((at.stage, &at.node)).or_default().push(at);
+        }
+        let mut replicas = Vec::new();
+        for mut of_node in by_node.into_values() {
+            of_node[1..].reverse();
+            replicas.extend(of_node.into_iter().enumerate());
+        }
         replicas.sort_by_key(|&(position, at)| (at.stage, Reverse((position, self.total(&at.node)))));
         for (_, at) in replicas {
             if self.moves.len() >= MAX_MOVES {
