@@ -7,7 +7,7 @@ use mosec_api::proto::PlanResponse;
 use mosec_cli::failure::Result;
 use mosec_cli::options::file::PipelineFile;
 use mosec_cli::options::{Output, parse_timeout};
-use mosec_cli::terminal::print_to_stderr;
+use mosec_cli::terminal::{print_to_stderr, sanitize};
 use mosec_types::spec::PLAYGROUND_PATH;
 use mosec_types::{PipelineName, PipelineSpec, Revision};
 
@@ -103,12 +103,27 @@ pub(crate) async fn run(args: Args) -> Result {
         {
             print_to_stderr("note: no gateway is up: start `mosec-gateway`, so that requests can arrive\n");
         }
-        print_to_stderr(&match &cluster.gateway {
-            Some(gateway) => format!("try it at {gateway}{PLAYGROUND_PATH}\n"),
-            None => format!("try it at {PLAYGROUND_PATH} of a gateway\n"),
-        });
+        print_to_stderr(&first_try(&spec, cluster.gateway.as_deref()));
     }
     Ok(())
+}
+
+/// The playground shows a route with a host only under this name.
+fn first_try(spec: &PipelineSpec, gateway: Option<&str>) -> String {
+    let first = spec.routes.iter().min_by_key(|route| route.host.is_some());
+    match (
+        first.and_then(|route| Some((route.host.as_ref()?, sanitize(&route.path)))),
+        gateway,
+    ) {
+        (Some((host, path)), Some(gateway)) => {
+            format!("try it at {gateway}{path} with the header `Host: {host}`\n")
+        }
+        (Some((host, path)), None) => {
+            format!("try it at {path} of a gateway, with the header `Host: {host}`\n")
+        }
+        (None, Some(gateway)) => format!("try it at {gateway}{PLAYGROUND_PATH}\n"),
+        (None, None) => format!("try it at {PLAYGROUND_PATH} of a gateway\n"),
+    }
 }
 
 /// Returns the warnings about unused GPUs of the serving revision, because the new one has often served no request when

@@ -1,4 +1,4 @@
-//! Warns if a route with models and one without take requests from each other.
+//! Warns if the route of one pipeline takes requests from the engine of another, where this is rarely meant.
 
 use mosec_cli::terminal::sanitize;
 use mosec_types::spec::contains_path;
@@ -21,13 +21,24 @@ fn find(inner: &PipelineSpec, outer: &PipelineSpec) -> Option<String> {
             .and_then(|stage| outer.stage(stage))
             .is_some_and(|stage| stage.engine.is_some())
     };
-    // An app at the root is meant to get only the paths that no other route has.
-    outer.routes.iter().filter(is_engine).filter(|route| route.path != "/").find_map(|engine| {
+    outer.routes.iter().filter(is_engine).find_map(|engine| {
         let is_nested = |route: &&RouteSpec| {
-            route.host == engine.host && route.models.is_empty() != engine.models.is_empty() && route.path != engine.path && contains_path(&engine.path, &route.path)
+            route.host == engine.host && route.path != engine.path && contains_path(&engine.path, &route.path)
         };
-        let path = inner.routes.iter().find(is_nested)?.address();
-        Some(format!("no request for {path} reaches pipeline {}, because pipeline {} has this path: set `models` in both routes", outer.name, inner.name))
+        let mut nested = inner.routes.iter().filter(is_nested);
+        let (route, fix) = match (engine.path.as_str(), &engine.host) {
+            // An app at the root of all hosts is meant to get only the paths that no other route has.
+            ("/", None) => return None,
+            ("/", Some(_)) => (nested.next()?, "if the app needs it, choose another path or host"),
+            _ => {
+                let differs = |route: &&RouteSpec| route.models.is_empty() != engine.models.is_empty();
+                (nested.find(differs)?, "set `models` in both routes")
+            }
+        };
+        let (path, outer, inner) = (route.address(), &outer.name, &inner.name);
+        Some(format!(
+            "no request for {path} reaches pipeline {outer}, because pipeline {inner} has this path: {fix}"
+        ))
     })
 }
 
@@ -44,6 +55,20 @@ mod tests {
         spec.routes[0].path = path.into();
         spec.routes[0].models.extend(has_model.then(|| name.to_owned()));
         spec
+    }
+
+    #[test]
+    fn only_an_app_with_its_own_host_expects_all_paths() {
+        for (outer, inner, is_reported) in [
+            (None, None, false),
+            (Some("a"), Some("b"), false),
+            (Some("a"), Some("a"), true),
+        ] {
+            let (mut a, mut b) = (engine("a", "/", false), engine("b", "/info", false));
+            (a.routes[0].host, b.routes[0].host) = (outer.map(Into::into), inner.map(Into::into));
+            let text = warnings(&b, [&a].into_iter());
+            assert_eq!(text.contains("/info reaches pipeline a"), is_reported, "{text}");
+        }
     }
 
     #[test]

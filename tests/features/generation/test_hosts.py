@@ -212,6 +212,7 @@ def test_a_script_has_its_host_only_on_a_cluster(cluster, tmp_path):
     assert ask(cluster.url, "script.test")["app"] == "script"
     moved = cluster.run_mosectl("deploy", SOURCE / "server.py", "--route-host=Moved.Test")
     assert "changes the host of the route script.test/" in moved.stderr
+    assert "with the header `Host: moved.test`" in moved.stderr
     assert ask(cluster.url, "moved.test")["app"] == "script"
     with Service(tmp_path, SOURCE / "server.py") as service:
         assert ask(service.url, "localhost")["app"] == "script"
