@@ -27,11 +27,17 @@ def cluster():
 def registry(cluster, tmp_path, monkeypatch):
     with serve(tmp_path / "registry") as registry:
         write_program(tmp_path / "registry/docker", "exit 1")
-        images = f'built) echo "{LOCAL_HASH} []";; pulled) echo "{LOCAL_HASH} [docker.io/library/pulled@a]";;'
-        write_program(tmp_path / "registry/podman", f'case "$6" in {images} *) exit 1;; esac')
+        write_local_images(tmp_path, built=(LOCAL_HASH, []), pulled=(LOCAL_HASH, ["docker.io/library/pulled@a"]))
         env = registry.env | {"PATH": f"{tmp_path}/registry:{os.environ['PATH']}"}
         monkeypatch.setattr(cluster, "env", cluster.env | env)
         yield registry
+
+
+def write_local_images(tmp_path, **images):
+    """`images`: the ID and the digests of each image that the runtime has."""
+    outputs = {name: json.dumps([{"Id": id, "RepoDigests": digests}]) for name, (id, digests) in images.items()}
+    cases = " ".join(f"{name}) echo '{output}';;" for name, output in outputs.items())
+    write_program(tmp_path / "registry/podman", f'case "$3" in {cases} *) exit 1;; esac')
 
 
 def write(directory, *stages, **keys):
@@ -67,6 +73,11 @@ def test_a_private_image_needs_a_login_here_and_a_secret_on_the_nodes(cluster, r
     _, messages = plan(cluster, manifest, env={"MOSEC_SECRET_MY_PULL": LOGIN})
     assert digest in messages and f"stage a: {name} needs a login" in messages and "stage b: " + name not in messages
     assert LOGIN not in messages and ENCODED not in messages
+    _, messages = plan(cluster, manifest, env={"MOSEC_SECRET_MY_PULL": "token"})
+    assert "found no colon" in messages and "reaches" not in messages
+    manifest = write(tmp_path, {"image": f"{name}:wrong", "image_secret": "my-pull"})
+    _, messages = plan(cluster, manifest, env={"MOSEC_SECRET_MY_PULL": LOGIN})
+    assert "check the name and the tag" in messages and "docker login" not in messages
 
 
 def test_a_local_image_is_used_if_it_was_built_here_or_the_default_registry_has_none(cluster, registry, tmp_path):
@@ -81,6 +92,18 @@ def test_a_local_image_is_used_if_it_was_built_here_or_the_default_registry_has_
     report, _ = plan(cluster, write(tmp_path, {"image": "built"}))
     assert report["images"][0]["image"] == f"built (local image sha256:{LOCAL_HASH})"
     assert "neither Docker nor Podman has" in plan(cluster, write(tmp_path, {"image": "other"}))[1]
+
+
+def test_the_registry_decides_whether_an_image_of_containerd_was_built_here(cluster, registry, tmp_path):
+    """That store lists a digest for each image, which is also its ID."""
+    built, pulled = f"sha256:{LOCAL_HASH}", registry.push("library/pulled")
+    registry.manifests[f"/v2/library/pulled/manifests/{pulled}"] = registry.manifests[
+        "/v2/library/pulled/manifests/latest"
+    ]
+    registry.push("library/built")
+    write_local_images(tmp_path, built=(built, [f"built@{built}"]), pulled=(pulled, [f"pulled@{pulled}"]))
+    report, _ = plan(cluster, write(tmp_path, {"image": "built"}, {"image": "pulled"}))
+    assert [each["image"] for each in report["images"]] == [f"built (local image {built})", f"pulled@{pulled}"]
 
 
 def test_only_stages_without_images_use_the_files_of_the_project(cluster, registry, tmp_path):

@@ -5,7 +5,9 @@ use std::collections::HashMap;
 use anyhow::anyhow;
 use mosec_cli::failure::{Failure, Result};
 use mosec_cli::terminal::{print_to_stderr, sanitize};
-use mosec_provision::containers::registry::{Found, LocalImage, Logins, NotFound, Origin, find_digest};
+use mosec_provision::containers::registry::{
+    Cause, Found, LocalImage, Logins, NotFound, Origin, find_digest,
+};
 use mosec_provision::secrets::own_variable;
 use mosec_types::spec::{DEFAULT_REGISTRY, IMAGE_SECRET, ImageName};
 use mosec_types::{PipelineSpec, SecretName, StageSpec};
@@ -145,13 +147,18 @@ fn hint(reason: &NotFound, name: &ImageName, secret: Option<&SecretName>) -> Str
         None => "neither Docker nor Podman has this image on this host: build it, or ",
         Some(_) => "",
     };
-    if !reason.is_refused {
-        return format!("{local}check that this host reaches {registry}, {OR_DIGEST}");
-    }
     let variable = secret.map(own_variable).map_or_else(String::new, |variable| {
         format!(", set {variable} to USER:PASSWORD, because mosectl cannot read secrets")
     });
-    format!(
-        "{local}check the name and the tag. If the image is private, run `docker login {registry}`{variable}, {OR_DIGEST}"
-    )
+    match reason.cause {
+        Cause::Missing => format!("{local}check the name and the tag"),
+        Cause::Refused => format!(
+            "{local}check the name and the tag. If the image is private, run `docker login {registry}`{variable}, \
+             {OR_DIGEST}"
+        ),
+        Cause::MalformedLogin => {
+            format!("correct the variable, or remove it and run `docker login {registry}`")
+        }
+        Cause::Other => format!("{local}check that this host reaches {registry}, {OR_DIGEST}"),
+    }
 }

@@ -6,7 +6,7 @@ import re
 
 from mosec_downloader.errors import DownloadError
 from mosec_downloader.registry_client import RefusedError, RegistryClient, Reply, UnreachableError, is_loopback
-from mosec_downloader.registry_login import DEFAULT_REGISTRY, canonical, find_logins
+from mosec_downloader.registry_login import DEFAULT_REGISTRY, MalformedLoginError, canonical, find_logins
 from mosec_downloader.web import is_same_server
 
 _DEFAULT_API_HOST = "registry-1.docker.io"
@@ -19,13 +19,22 @@ _MANIFEST_TYPES = (
 )
 
 
+class _MissingError(RefusedError):
+    """The registry has accepted a login, and still shows no such image."""
+
+
+# The values of `Cause`, with subclasses first.
+_CAUSES = {_MissingError: "missing", RefusedError: "refused", MalformedLoginError: "malformed_login"}
+
+
 def main(request: str) -> None:
     try:
         print(json.dumps({"done": _Tag(**json.loads(request)).find()}))
     except (DownloadError, ValueError) as error:
         # Only a malformed URL of the registry raises `ValueError`, and its text may quote the URL.
         problem = str(error) if isinstance(error, DownloadError) else "the registry refers to an invalid URL"
-        print(json.dumps({"failed": {"problem": problem, "is_refused": isinstance(error, RefusedError)}}))
+        cause = next((name for kind, name in _CAUSES.items() if isinstance(error, kind)), "other")
+        print(json.dumps({"failed": {"problem": problem, "cause": cause}}))
 
 
 class _Tag:
@@ -55,13 +64,17 @@ class _Tag:
             without_login = f"without a login, {error}"
         refused: list[str] = []
         problems: list[str] = []
+        is_missing = False
         for login in find_logins(self._registry, self._path, self._variable, self._reads_files, problems):
             try:
                 authorization = self._client.authorize(reply, self._scope, login)
-                return {"digest": self._digest_of(self._ask(reply.url, authorization)), "login": login.origin}
+                authorized = self._ask(reply.url, authorization)
+                is_missing |= authorized.status == 404
+                return {"digest": self._digest_of(authorized), "login": login.origin}
             except RefusedError as error:
                 refused.append(f"with the login of {login.origin}, {error}")
-        raise RefusedError("; ".join((refused or [without_login]) + problems))
+        text = "; ".join((refused or [without_login]) + problems)
+        raise _MissingError(text) if is_missing else RefusedError(text)
 
     def _ask_first(self) -> Reply:
         try:

@@ -21,6 +21,10 @@ _TOKEN_USER = "<token>"
 _HELPER_TIMEOUT = 60
 
 
+class MalformedLoginError(DownloadError):
+    """The text already says how to write the login."""
+
+
 @dataclass(frozen=True)
 class Login:
     #: The variable, file or program that has provided it.
@@ -48,7 +52,7 @@ def find_logins(
     if variable and (value := os.environ.get(variable)):
         user, colon, password = value.strip().partition(":")
         if not colon:
-            raise DownloadError(f"expected USER:PASSWORD in {variable}, found no colon")
+            raise MalformedLoginError(f"expected USER:PASSWORD in {variable}, found no colon")
         yield Login(variable, user, password)
         return
     for file in _config_files() if reads_files else ():

@@ -14,7 +14,7 @@ use tokio::process::Command;
 use tokio::sync::watch;
 
 use super::Runtime;
-use super::registry::{Logins, find_digest};
+use super::registry::{Cause, Logins, find_digest};
 use super::runtime::{SETTINGS_FILE, use_settings};
 use crate::secrets::StageSecrets;
 
@@ -82,7 +82,12 @@ pub(super) async fn prove_access(
     let found = find_digest(python, &name, Logins::Only(login)).await;
     match found.map_err(anyhow::Error::msg)? {
         Ok(_) => Ok(()),
-        Err(reason) => Err(cannot_pull(image, &reason.problem, reason.is_refused, login)),
+        Err(reason) => Err(cannot_pull(
+            image,
+            &reason.problem,
+            reason.cause != Cause::Other,
+            login,
+        )),
     }
 }
 

@@ -46,8 +46,19 @@ pub struct Found {
 #[derive(Debug, Deserialize)]
 pub struct NotFound {
     pub problem: String,
-    /// Whether the registry lacks the image, or hides it from this login. Many do not tell these cases apart.
-    pub is_refused: bool,
+    pub cause: Cause,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Cause {
+    /// The registry has accepted a login, and shows no such image.
+    Missing,
+    /// It lacks the image, or hides it. Many registries respond in the same way in both cases.
+    Refused,
+    MalformedLogin,
+    /// Usually, the connection has failed.
+    Other,
 }
 
 /// The output of the program.
