@@ -53,14 +53,29 @@ def test_a_server_on_loopback_fails_without_a_timeout(
     with Nodes(request.getfixturevalue(name)) as cluster:
         cluster.start()
         error = cluster.refusal("app", registry.push("deaf:1", "one"), env={"LISTEN": f"127.0.0.1:{PORT}"})
-    assert f"listens on 127.0.0.1:{PORT}" in error and "0.0.0.0" in error and "`port`" in error, error
+    assert f"listens on 127.0.0.1:{PORT}" in error and "0.0.0.0" in error, error
 
 
 @pytest.mark.long
 def test_another_port_is_named_before_the_start_fails(cluster: Nodes, registry: Registry) -> None:
     error = cluster.refusal("app", registry.push("deaf:1", "one"), env={"LISTEN": "0.0.0.0:9090"}, start_timeout="12s")
     during, _, end = error.partition("not ready within 12s")
-    assert "listens on 0.0.0.0:9090" in during and f"0.0.0.0:{PORT}" in end and "`port`" in end, error
+    assert "listens on 0.0.0.0:9090" in during and f"port {PORT}" in end and "0.0.0.0" in end and "`port`" in end, error
+
+
+@pytest.mark.long
+def test_the_status_warns_of_a_frozen_container(cluster: Nodes, docker: Docker, registry: Registry) -> None:
+    cluster.serve("app", registry.push("frozen:1", "one"), replicas=2)
+    docker.command("pause", frozen := min(docker.ids()))
+    cluster.wait_until(lambda: "was silent for" in cluster.mosectl("status"), "the warning")
+    assert sorted(len(each["warnings"]) for each in cluster.replicas("app")) == [0, 1]
+    docker.command("unpause", frozen)
+
+
+def test_a_start_does_not_wait_for_a_lost_health_check(cluster: Nodes, registry: Registry) -> None:
+    """Podman 5 loses the connections that arrive before its network is ready."""
+    cluster.serve("app", registry.push("late:1", "one"), env={"IGNORE_FIRST_REQUEST": "1"}, timeout="10m")
+    assert cluster.version("app") == "one"
 
 
 def test_a_kill_for_memory_is_reported(cluster: Nodes, registry: Registry) -> None:

@@ -118,10 +118,13 @@ def test_containers_of_a_deleted_pipeline_end_when_their_agent_returns(cluster: 
 
 
 @pytest.mark.long
-def test_containers_end_with_their_agent(cluster: Nodes, registry: Registry) -> None:
-    cluster.serve("app", registry.push("orphan:1", "one"), replicas=2)
-    cluster.kill("agent-1")
-    cluster.wait_for_containers(0)
+@pytest.mark.parametrize("name", ["docker", "podman"])
+def test_containers_end_with_their_agent(name: str, registry: Registry, request: pytest.FixtureRequest) -> None:
+    with Nodes(request.getfixturevalue(name)) as cluster:
+        cluster.start()
+        cluster.serve("app", registry.push("orphan:1", "one"), replicas=2)
+        cluster.kill("agent-1")
+        cluster.wait_for_containers(0)
 
 
 @pytest.mark.long

@@ -10,8 +10,8 @@ use tokio::process::Child;
 use super::{Containers, Launch, OWNER_LABEL, Plan};
 use crate::inherited_env::InheritedEnv;
 
-/// Runs its arguments when its input ends.
-const REMOVE_AT_END: &str = r#"read -r _; exec "$@""#;
+/// Runs its arguments when its input ends. Podman's first attempt fails if the monitor of the container was killed too.
+const REMOVE_AT_END: &str = r#"read -r _; "$@" || { sleep 1; exec "$@"; }"#;
 
 /// A container that a replica runs. It is removed at the latest when this is dropped, or when the agent is killed.
 pub struct Container {

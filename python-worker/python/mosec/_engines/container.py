@@ -80,10 +80,15 @@ def is_only_on_loopback(container: ContainerSpec, listeners: Sequence[Listener])
 
 def describe_listeners(container: ContainerSpec, listeners: Sequence[Listener]) -> str:
     addresses = sorted({f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in listeners})
-    return f"the container listens on {', '.join(addresses)}{explain_silence(container)}"
+    if any(port == container["port"] for _, port in listeners):
+        fix = "its server must listen on 0.0.0.0"
+    else:
+        fix = f"requests go to port {container['port']}, so set `port` if its server has another"
+    return f"the container listens on {', '.join(addresses)}; help: {fix}"
 
 
 def explain_silence(container: ContainerSpec) -> str:
     return (
-        f"; help: requests go to 0.0.0.0:{container['port']}, so listen on 0.0.0.0, and set `port` to the server's port"
+        f"; help: requests go to port {container['port']} of the container, so the server must listen on 0.0.0.0 "
+        "instead of 127.0.0.1, and `port` must be its port"
     )

@@ -19,7 +19,7 @@ import time
 import urllib.parse
 from collections.abc import Callable
 
-from mosec import _native
+from mosec import _native, _status
 from mosec._engines import container, interpreter, ports, reports
 from mosec._engines.health import FAILED_SETUP, HealthRule
 from mosec._native import Channel
@@ -32,8 +32,10 @@ _HEALTH_INTERVAL = 5.0
 # Time after which the log explains why an engine is not ready. The pause then doubles up to the second value.
 _FIRST_NOTE = 3.0
 _MAX_NOTE_PAUSE = 20.0
-# Time limit for a connection to a container, which a firewall may drop.
+# Time limit for the first attempts to reach a container.
 _PROBE_TIMEOUT = 1.0
+# Time without a response to a health check after which the status has a warning.
+_SILENCE_WARNING = 20.0
 # Maximum size that is read of the response to a health check.
 _MAX_HEALTH_BYTES = 64 * 1024
 _NO_RESPONSE = "did not respond"
@@ -61,6 +63,8 @@ def run(channel: Channel, spec: WorkerSpec) -> int:
     # Handlers, in contrast to SIG_IGN, are not inherited by the engine.
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda _number, _frame: None)
+    if spec.get("reports_warnings"):
+        _status.send = channel.report_warning
     directory = channel.create_socket_dir()
     launch = spec.get("container")
     address = _Address(directory, engine["command"], launch)
@@ -131,6 +135,9 @@ class _Address:
             raise
         return connection
 
+    def has_activity(self) -> bool:
+        return os.path.exists(self._activity)
+
     def take_activity(self) -> bool:
         """Returns whether the engine has sent data to a client since the last call."""
         try:
@@ -189,6 +196,11 @@ def _supervise(
     def note(reason: str) -> None:
         internal_logger().info("%s not ready yet: %s", name, reason)
 
+    def warn_of_silence() -> None:
+        if not address.has_activity():
+            fix = f"if it hangs, it keeps its requests for the `timeout` of {timeout:g}s, so lower that"
+            _status.warn(name, f"was silent for {_SILENCE_WARNING:g}s after a request for {health}: {fix}")
+
     def check_health() -> None:
         problem = _wait_until_ready(address, health, timeout, start_timeout, rule.problem_at_start, note)
         if problem is None:
@@ -196,7 +208,7 @@ def _supervise(
             address.bypass_published_port()
             internal_logger().info("%s engine is ready", name)
             channel.report_engine_ready(address.text)
-            problem = _wait_until_unhealthy(address, health, timeout, rule.problem_in_service)
+            problem = _wait_until_unhealthy(address, health, timeout, rule.problem_in_service, warn_of_silence)
         ends.put(problem)
 
     # The health check has its own thread, because the engine may respond late when it has to stop.
@@ -212,9 +224,13 @@ def _wait_until_ready(
     began = time.monotonic()
     deadline, next_note = began + start_timeout, began + _FIRST_NOTE
     problem: str | None = _NO_RESPONSE
+    # Podman holds a port with a socket that never responds, until its network is ready.
+    patience = _PROBE_TIMEOUT if address.launch else timeout
     while (left := deadline - time.monotonic()) > 0:
-        with contextlib.suppress(TimeoutError):
-            problem = address.check(health, min(left, timeout), judge)
+        try:
+            problem = address.check(health, min(left, timeout, patience), judge)
+        except TimeoutError:
+            patience *= 2
         if problem is None:
             return None
         if problem == _ONLY_HTTP2:
@@ -238,12 +254,17 @@ def _wait_until_ready(
     return f"the engine was not ready within {start_timeout:g}s: {health} {problem}"
 
 
-def _wait_until_unhealthy(address: _Address, health: str, timeout: float, judge: _Judge) -> str:
+def _wait_until_unhealthy(
+    address: _Address, health: str, timeout: float, judge: _Judge, warn_of_silence: Callable[[], None]
+) -> str:
     """Returns the problem when the engine has to be restarted."""
     errors = 0
     last_response = time.monotonic()
     while errors < _MAX_ERRORS:
         time.sleep(min(_HEALTH_INTERVAL, timeout / _MAX_ERRORS))
+        warning = threading.Timer(_SILENCE_WARNING, warn_of_silence)
+        warning.daemon = True
+        warning.start()
         try:
             problem = address.check(health, timeout, judge)
         except TimeoutError:
@@ -253,6 +274,8 @@ def _wait_until_unhealthy(address: _Address, health: str, timeout: float, judge:
             elif time.monotonic() - last_response > timeout:
                 return f"restarting the engine: {health} {_NO_RESPONSE} for {timeout:g}s"
             continue
+        finally:
+            warning.cancel()
         address.take_activity()
         last_response = time.monotonic()
         errors = 0 if problem is None else errors + 1
