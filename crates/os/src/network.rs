@@ -43,18 +43,58 @@ pub fn set_write_timeout(socket: impl AsFd, timeout: Duration) -> io::Result<()>
 
 /// Makes a TCP connection writable only while it has fewer unsent bytes.
 pub fn set_max_unsent_bytes(socket: impl AsFd, bytes: u32) -> io::Result<()> {
-    set_tcp_option(socket, TCP_NOTSENT_LOWAT, bytes.into())
+    set_tcp_option(socket, TCP_NOTSENT_LOWAT, bytes)
 }
 
-fn set_tcp_option(socket: impl AsFd, option: c_int, value: u128) -> io::Result<()> {
-    let (fd, value) = (
-        socket.as_fd().as_raw_fd(),
-        c_int::try_from(value).unwrap_or(c_int::MAX),
-    );
+/// Frees the port of a dropped TCP connection as soon as its peer has all data and the end, instead of a minute later.
+#[cfg(target_os = "linux")]
+pub fn skip_time_wait(socket: impl AsFd) -> io::Result<()> {
+    set_tcp_option(socket, libc::TCP_LINGER2, -1)
+}
+
+/// Does nothing, because macOS has no such option.
+#[cfg(target_os = "macos")]
+pub fn skip_time_wait(_: impl AsFd) -> io::Result<()> {
+    Ok(())
+}
+
+fn set_tcp_option(socket: impl AsFd, option: c_int, value: impl TryInto<c_int>) -> io::Result<()> {
+    let (fd, value) = (socket.as_fd().as_raw_fd(), value.try_into().unwrap_or(c_int::MAX));
     let length = size_of_val(&value) as libc::socklen_t;
     // SAFETY: the pointer and the length are those of `value`.
     match unsafe { libc::setsockopt(fd, libc::IPPROTO_TCP, option, (&raw const value).cast(), length) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::io::{Read as _, Write as _};
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    /// Returns whether the side that closes a connection first still has its port afterwards.
+    fn keeps_port(prepare: impl Fn(&TcpStream)) -> bool {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (mut server, peer) = listener.accept().unwrap();
+        prepare(&client);
+        client.write_all(b"last words").unwrap();
+        drop(client);
+        let mut received = String::new();
+        server.read_to_string(&mut received).unwrap();
+        assert_eq!(received, "last words");
+        drop(server);
+        let port = listener.local_addr().unwrap().port();
+        let entry = format!(":{:04X} 0100007F:{port:04X} ", peer.port());
+        std::fs::read_to_string("/proc/net/tcp").unwrap().contains(&entry)
+    }
+
+    #[test]
+    fn a_port_can_be_freed_without_an_error_for_the_peer() {
+        assert!(keeps_port(|_| {}));
+        assert!(!keeps_port(|client| skip_time_wait(client).unwrap()));
     }
 }

@@ -16,6 +16,7 @@ use hyper::header::{ACCEPT, HOST};
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use mosec_dispatch::{Payload, Tunnel, large};
+use mosec_os::network::skip_time_wait;
 use mosec_os::{is_portable, open_without_links};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
@@ -148,6 +149,10 @@ impl Engine {
         }
         let stream = TcpStream::connect(&self.address.text).await?;
         stream.set_nodelay(true)?;
+        // Only on loopback does Linux reuse the ports of closed connections. A container would get 250 requests a second.
+        if stream.peer_addr().is_ok_and(|peer| !peer.ip().is_loopback()) {
+            skip_time_wait(&stream)?;
+        }
         Ok((Box::new(stream), None))
     }
 }
