@@ -66,6 +66,9 @@ def test_another_port_is_named_before_the_start_fails(cluster: Nodes, registry: 
 @pytest.mark.long
 def test_the_status_warns_of_a_frozen_container(cluster: Nodes, docker: Docker, registry: Registry) -> None:
     cluster.serve("app", registry.push("frozen:1", "one"), replicas=2)
+    # Data that it has sent shortly before must not hide the silence.
+    with Load(lambda: cluster.version("app") == "one") as load:
+        load.wait_for_responses(30)
     docker.command("pause", frozen := min(docker.ids()))
     cluster.wait_until(lambda: "was silent for" in cluster.mosectl("status"), "the warning")
     assert sorted(len(each["warnings"]) for each in cluster.replicas("app")) == [0, 1]

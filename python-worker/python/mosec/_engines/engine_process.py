@@ -112,6 +112,7 @@ class _Address:
             self.command = [argument.replace(placeholder, value) for argument in self.command]
         self.command = [_MODEL_DIR.sub(_model_dir, argument) for argument in self.command]
         self._tcp = ("127.0.0.1", self.port)
+        self._heard_at = time.monotonic()
 
     @property
     def text(self) -> str:
@@ -135,16 +136,15 @@ class _Address:
             raise
         return connection
 
-    def has_activity(self) -> bool:
-        return os.path.exists(self._activity)
+    def record_response(self) -> None:
+        self._heard_at = time.monotonic()
 
-    def take_activity(self) -> bool:
-        """Returns whether the engine has sent data to a client since the last call."""
-        try:
+    def silence(self) -> float:
+        """Returns the seconds since the engine has responded to a check, or sent data to a client."""
+        with contextlib.suppress(OSError):
             os.unlink(self._activity)
-        except OSError:
-            return False
-        return True
+            self.record_response()
+        return time.monotonic() - self._heard_at
 
     def check(self, path: str, timeout: float, judge: _Judge) -> str | None:
         """Sends a GET request. Returns the problem, if there is one.
@@ -197,9 +197,12 @@ def _supervise(
         internal_logger().info("%s not ready yet: %s", name, reason)
 
     def warn_of_silence() -> None:
-        if not address.has_activity():
-            fix = f"if it hangs, it keeps its requests for the `timeout` of {timeout:g}s, so lower that"
-            _status.warn(name, f"was silent for {_SILENCE_WARNING:g}s after a request for {health}: {fix}")
+        is_ready.wait()
+        time.sleep(_SILENCE_WARNING)
+        while address.silence() < _SILENCE_WARNING:
+            time.sleep(_HEALTH_INTERVAL)
+        fix = f"if it hangs, it keeps its requests for the `timeout` of {timeout:g}s, so lower that"
+        _status.warn(name, f"was silent for {_SILENCE_WARNING:g}s after a request for {health}: {fix}")
 
     def check_health() -> None:
         problem = _wait_until_ready(address, health, timeout, start_timeout, rule.problem_at_start, note)
@@ -208,11 +211,11 @@ def _supervise(
             address.bypass_published_port()
             internal_logger().info("%s engine is ready", name)
             channel.report_engine_ready(address.text)
-            problem = _wait_until_unhealthy(address, health, timeout, rule.problem_in_service, warn_of_silence)
+            problem = _wait_until_unhealthy(address, health, timeout, rule.problem_in_service)
         ends.put(problem)
 
     # The health check has its own thread, because the engine may respond late when it has to stop.
-    for wait in (wait_for_stop, wait_for_exit, check_health):
+    for wait in (wait_for_stop, wait_for_exit, check_health, warn_of_silence):
         threading.Thread(target=wait, daemon=True).start()
     return ends.get()
 
@@ -254,30 +257,20 @@ def _wait_until_ready(
     return f"the engine was not ready within {start_timeout:g}s: {health} {problem}"
 
 
-def _wait_until_unhealthy(
-    address: _Address, health: str, timeout: float, judge: _Judge, warn_of_silence: Callable[[], None]
-) -> str:
+def _wait_until_unhealthy(address: _Address, health: str, timeout: float, judge: _Judge) -> str:
     """Returns the problem when the engine has to be restarted."""
     errors = 0
-    last_response = time.monotonic()
+    address.record_response()
     while errors < _MAX_ERRORS:
         time.sleep(min(_HEALTH_INTERVAL, timeout / _MAX_ERRORS))
-        warning = threading.Timer(_SILENCE_WARNING, warn_of_silence)
-        warning.daemon = True
-        warning.start()
         try:
             problem = address.check(health, timeout, judge)
         except TimeoutError:
             # The check may wait behind a long response, as with a sync worker of Gunicorn.
-            if address.take_activity():
-                last_response = time.monotonic()
-            elif time.monotonic() - last_response > timeout:
+            if address.silence() > timeout:
                 return f"restarting the engine: {health} {_NO_RESPONSE} for {timeout:g}s"
             continue
-        finally:
-            warning.cancel()
-        address.take_activity()
-        last_response = time.monotonic()
+        address.record_response()
         errors = 0 if problem is None else errors + 1
     return f"restarting the engine: {health} {problem} {errors} times in a row"
 
