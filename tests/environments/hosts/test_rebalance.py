@@ -69,7 +69,8 @@ def test_nine_replicas_are_spread_without_a_failed_request(cluster: Cluster) -> 
     assert (first.total(), second.total()) == (5, 4)
     assert (first["pinned"], first["gpus"], second["chain"]) == (2, 1, 2)
     assert ADVICE not in cluster.mosectl("status")
-    assert cluster.mosectl("node", "rebalance") == "no replica can move to a better node"
+    again = cluster.run_mosectl("node", "rebalance")
+    assert again.stdout == "no replica can move to a better node\n" and "lacks labels" in again.stderr
     assert "rebalance the nodes (moves: 4)" in cluster.mosectl("audit")
 
 

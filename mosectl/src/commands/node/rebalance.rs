@@ -17,7 +17,7 @@ use tonic::Code;
 
 use super::POLL_INTERVAL;
 use crate::connect::{Cluster, Connection, connect, connect_for_write, fetch_report};
-use crate::report::status::Report;
+use crate::report::status::{Report, balance};
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
@@ -115,6 +115,13 @@ pub(super) async fn run(args: Args) -> Result {
     let mut text = String::from_iter(moves.iter().map(|it| format!("{verb} {it}\n")));
     if moves.is_empty() && failed.is_empty() {
         text.push_str("no replica can move to a better node\n");
+        if balance::is_uneven(&report) {
+            // The time is the scheduler's `FAILURE_TTL`.
+            print_to_stderr(
+                "note: a node gets no replica if its pipeline has failed on it in the last 10 minutes, or if the node \
+                 lacks labels, resources or disk space\n",
+            );
+        }
     }
     args.output
         .print(&json!({"moves": moves, "failed": failed}), &text)?;
