@@ -60,7 +60,7 @@ def test_a_server_on_loopback_fails_without_a_timeout(
 def test_another_port_is_named_before_the_start_fails(cluster: Nodes, registry: Registry) -> None:
     error = cluster.refusal("app", registry.push("deaf:1", "one"), env={"LISTEN": "0.0.0.0:9090"}, start_timeout="12s")
     during, _, end = error.partition("not ready within 12s")
-    assert "listens on 0.0.0.0:9090" in during and f"port {PORT}" in end and "0.0.0.0" in end and "`port`" in end, error
+    assert all(f"listens on 0.0.0.0:9090, but `port` is {PORT}" in part for part in (during, end)), error
 
 
 @pytest.mark.long
@@ -73,6 +73,13 @@ def test_the_status_warns_of_a_frozen_container(cluster: Nodes, docker: Docker, 
     cluster.wait_until(lambda: "was silent for" in cluster.mosectl("status"), "the warning")
     assert sorted(len(each["warnings"]) for each in cluster.replicas("app")) == [0, 1]
     docker.command("unpause", frozen)
+
+
+@pytest.mark.long
+def test_a_server_that_never_listens_gets_both_causes(cluster: Nodes, registry: Registry) -> None:
+    image = registry.push("mute:1", "one", Entrypoint=["/bin/busybox", "sleep", "600"])
+    error = cluster.refusal("app", image, start_timeout="2s")
+    assert "0.0.0.0" in error and str(PORT) in error and "`port`" in error, error
 
 
 def test_a_start_does_not_wait_for_a_lost_health_check(cluster: Nodes, registry: Registry) -> None:

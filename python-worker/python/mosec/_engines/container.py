@@ -78,17 +78,16 @@ def is_only_on_loopback(container: ContainerSpec, listeners: Sequence[Listener])
     return bool(hosts) and all(ipaddress.ip_address(host).is_loopback for host in hosts)
 
 
-def describe_listeners(container: ContainerSpec, listeners: Sequence[Listener]) -> str:
-    addresses = sorted({f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in listeners})
-    if any(port == container["port"] for _, port in listeners):
-        fix = "its server must listen on 0.0.0.0"
-    else:
-        fix = f"requests go to port {container['port']}, so set `port` if its server has another"
-    return f"the container listens on {', '.join(addresses)}; help: {fix}"
-
-
-def explain_silence(container: ContainerSpec) -> str:
-    return (
-        f"; help: requests go to port {container['port']} of the container, so the server must listen on 0.0.0.0 "
-        "instead of 127.0.0.1, and `port` must be its port"
-    )
+def explain_silence(container: ContainerSpec, listeners: Sequence[Listener]) -> str:
+    """Returns why a container may not respond. The cause comes first, because progress lines are cut."""
+    port = container["port"]
+    if not listeners:
+        return f"requests go to port {port} of the container: listen on 0.0.0.0 instead of 127.0.0.1, and check `port`"
+    addresses = sorted({f"[{host}]:{number}" if ":" in host else f"{host}:{number}" for host, number in listeners})
+    found = f"the container listens on {', '.join(addresses)}"
+    hosts = {host for host, number in listeners if number == port}
+    if not hosts:
+        return f"{found}, but `port` is {port}: set it to the port of the server"
+    if "0.0.0.0" in hosts:
+        return f"{found}, but is not reached: if this lasts, check the network of the runtime"
+    return f"{found} instead of 0.0.0.0:{port}: change the host of the server"

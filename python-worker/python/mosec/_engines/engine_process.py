@@ -86,7 +86,7 @@ def run(channel: Channel, spec: WorkerSpec) -> int:
         problem = _supervise(channel, process, address, stage, name)
         if problem is not None:
             if launch and problem.endswith(_NO_RESPONSE):
-                problem += container.explain_silence(launch)
+                problem += f"; {container.explain_silence(launch, container.find_listeners(launch))}"
             channel.report_failed_start(problem)
             return 1
         return 0
@@ -248,7 +248,7 @@ def _wait_until_ready(
             if problem != _NO_RESPONSE:
                 note(f"{health} {problem}")
             elif (launch := address.launch) and (listeners := container.find_listeners(launch)):
-                reason = container.describe_listeners(launch, listeners)
+                reason = container.explain_silence(launch, listeners)
                 if container.is_only_on_loopback(launch, listeners):
                     return reason
                 # Some servers open other ports while they load.
