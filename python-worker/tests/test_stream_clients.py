@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 
 import psutil
@@ -12,7 +13,7 @@ from streams import IS_LONG_RUN, StreamService, events, serve
 
 pytestmark = pytest.mark.slow
 
-BLOCK_EVENT = b"data: " + b"x" * 65536 + b"\n\n"
+BLOCK_LINE = b"data: " + b"x" * 65536 + b"\n"
 
 
 @pytest.fixture(scope="module")
@@ -54,10 +55,12 @@ def test_100_mib_for_a_slow_client_need_little_memory(service: StreamService, wo
     with service.open(worker, case="flood", name="slow", blocks=1600) as stream:
         if worker == "Async":
             assert service.wait_until_full(worker, "slow") < 800
+        # A stream that pauses for seconds gets comments that keep it alive.
+        lines = (line for line in stream if line not in (b":\n", b"\n"))
         for number in range(100):
             assert events(service.open("Async", parts=[number])) == [number]
-            assert stream.read(16 * len(BLOCK_EVENT)) == 16 * BLOCK_EVENT
-        assert stream.read() == b""
+            assert list(islice(lines, 16)) == 16 * [BLOCK_LINE]
+        assert not list(lines)
     assert sum(map(max_memory, pids)) - memory < 20 << 20
 
 
