@@ -51,14 +51,58 @@ def test_a_docker_space_has_the_root_of_its_host(cluster, docker):
         assert fetch(f"{url}/index.html").status == 404
 
 
+def push_cog(docker, version):
+    variables = f"ENV COG_PREDICT_TYPE_STUB=predict.py:Runner VERSION={version}"
+    command = 'CMD ["python", "-m", "cog.server.http"]'
+    image = f"{docker.registry.address}/cog"
+    build(docker, image, "cog", {"/src": APPS / "cog"}, ["WORKDIR /src", "EXPOSE 5000", variables, command])
+    docker.command("push", image)
+    docker.command("rmi", image)
+
+
+def test_three_images_at_their_own_hosts_lose_no_request(cluster, docker):
+    """Each has an update after its tag has moved, a rollback and a drain."""
+    cog = "health: /health-check, health_contains: READY, max_concurrency: 1, busy_status: 409"
+    settings = {"cog": cog, "shop": "", "blog": ""}
+
+    def release(version):
+        push_cog(docker, version)
+        for name, more in settings.items():
+            if name != "cog":
+                docker.registry.push(f"{name}:latest", f"{name} {version}")
+            (file := cluster.directory / f"{name}.yaml").write_text(
+                f"pipeline: {name}\n"
+                "stages:\n"
+                f"  - {{name: app, image: '{docker.registry.address}/{name}', image_secret: registry, replicas: 2,\n"
+                f"     {more}}}\n"
+                f"routes: [{{host: {name}.test, path: /}}]\n"
+            )
+            cluster.deploy(file)
+
+    def version(name, gateway):
+        if name == "cog":
+            url = f"{cluster.urls[gateway]}/predictions"
+            return post(url, {"input": {"text": "a"}}, host="cog.test")["output"][1]
+        return cluster.version(name, gateway).removeprefix(f"{name} ")
+
+    targets = [(name, gateway) for name in settings for gateway in (0, 1)]
+    release("old")
+    with Load(*(lambda each=each: version(*each) in ("old", "new") for each in targets)) as load:
+        release("new")
+        assert {version(*each) for each in targets} == {"new"}
+        for name in settings:
+            cluster.mosectl("rollback", name)
+        assert {version(*each) for each in targets} == {"old"}
+        cluster.mosectl("node", "drain", "agent-1")
+        assert [each["node"] for name in settings for each in cluster.replicas(name)] == ["agent-2"] * 6
+        cluster.wait_for_containers(6)
+        load.wait_for_responses(10)
+    print(f"requests: {sum(load.counts)}")
+
+
 def test_cog_loses_no_request_in_an_update(cluster, docker):
     def release(version):
-        variables = f"ENV COG_PREDICT_TYPE_STUB=predict.py:Runner VERSION={version}"
-        command = 'CMD ["python", "-m", "cog.server.http"]'
-        image = f"{docker.registry.address}/cog"
-        build(docker, image, "cog", {"/src": APPS / "cog"}, ["WORKDIR /src", "EXPOSE 5000", variables, command])
-        docker.command("push", image)
-        docker.command("rmi", image)
+        push_cog(docker, version)
         deploy(cluster, "Cog", docker.registry.address, image_secret="registry")
 
     containers = {"old": set(), "new": set()}
