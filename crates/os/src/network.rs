@@ -68,7 +68,8 @@ fn set_tcp_option(socket: impl AsFd, option: c_int, value: impl TryInto<c_int>) 
     }
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use std::io::{Read as _, Write as _};
     use std::net::{TcpListener, TcpStream};
