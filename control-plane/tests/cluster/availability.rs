@@ -63,11 +63,13 @@ async fn writes_survive_restarts_of_the_leader_and_of_all_members() {
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_include_the_response_of_a_member_without_a_leader() {
     let mut cluster = Cluster::start(3).await;
-    cluster.leader().await;
-    for member in [1, 2] {
+    // A leader without a majority responds differently.
+    let (leader, followers) = (cluster.leader().await, cluster.followers().await);
+    let members = [followers[0], leader, followers[1]];
+    for &member in &members[..2] {
         cluster.stop(member).await;
     }
-    let endpoints = [1, 2, 3].map(|member| cluster.address(member).to_string());
+    let endpoints = members.map(|member| cluster.address(member).to_string());
     let client = connect(endpoints.to_vec(), None, Duration::from_millis(500));
     let wanted = format!("{} responded: no leader is known", endpoints[2]);
     let has_response_of_member = || async {
