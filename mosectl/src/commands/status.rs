@@ -94,8 +94,9 @@ async fn name_stopping_workers(cluster: &Cluster, report: &mut Report, name: &Pi
         // The rest of the status is useful without it.
         let history = cluster.client.history(name).await.unwrap_or_default();
         for worker in unnamed {
-            let is_own = history.iter().any(|it| it.revision == worker.revision);
-            worker.pipeline = is_own.then(|| name.clone());
+            if let Some(record) = history.iter().find(|it| it.revision == worker.revision) {
+                worker.set_names(name, &record.stages);
+            }
         }
     }
 }

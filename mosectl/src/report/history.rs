@@ -77,6 +77,7 @@ mod tests {
     #[test]
     fn a_revision_is_a_table_row_and_a_json_object() {
         let record = proto::RevisionRecord {
+            stages: Vec::new(),
             revision: 9,
             by: "ann".into(),
             at_unix_ms: 1_795_628_100_123,

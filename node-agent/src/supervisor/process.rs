@@ -374,7 +374,8 @@ impl Process {
             Some(log) => log.capture(
                 Some(stdout),
                 Some(stderr),
-                replica.agent.config.isolation.is_some(),
+                // The sandbox does not apply to containers.
+                replica.agent.config.isolation.is_some() && replica.stage.image().is_none(),
             ),
             None => LogCapture::pass_on(stdout, stderr),
         })

@@ -60,8 +60,8 @@ class Channel:
     def report_exception(self, text: str) -> None:
         """Reports a server error, which the status shows if the replica keeps failing."""
 
-    def report_warning(self, text: str) -> None:
-        """Adds a warning to the status of the replica."""
+    def report_warning(self, text: str, has_ended: bool) -> None:
+        """Adds a warning to the status of the replica, or removes it."""
 
     def report_ready(self) -> None:
         """Reports that the worker accepts batches."""

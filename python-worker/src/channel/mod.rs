@@ -116,11 +116,11 @@ impl Channel {
         let _ = py.detach(|| self.inner.report_exception(&text));
     }
 
-    /// Adds a warning to the status. Only allowed if the specification has `reports_warnings`.
-    fn report_warning(&self, py: Python<'_>, text: &str) {
+    /// Adds a warning to the status, or removes it. Only allowed if the specification has `reports_warnings`.
+    fn report_warning(&self, py: Python<'_>, text: &str, has_ended: bool) {
         let text = crate::secrets::mask_text(text);
         // This only fails if the agent has ended.
-        let _ = py.detach(|| self.inner.report_warning(&text));
+        let _ = py.detach(|| self.inner.report_warning(&text, has_ended));
     }
 
     /// Reports that the worker accepts batches.

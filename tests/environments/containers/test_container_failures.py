@@ -64,6 +64,27 @@ def test_another_port_is_named_before_the_start_fails(cluster: Nodes, registry: 
 
 
 @pytest.mark.long
+def test_a_node_with_the_image_warns_of_a_malformed_login(cluster: Nodes, registry: Registry) -> None:
+    cluster.serve("first", image := registry.push("malformed:1", "one"))
+    cluster.set_secret("token", "made-up-token")
+    cluster.serve("second", image, image_secret="token")
+    [[of_first], [of_second]] = cluster.replicas("first"), cluster.replicas("second")
+    assert not of_first["warnings"] and "expected USER:PASSWORD" in of_second["warnings"][0]
+    assert "made-up-token" not in cluster.mosectl("status")
+
+
+@pytest.mark.long
+def test_a_denial_in_a_container_gets_no_hint_about_isolation(docker: Docker, registry: Registry) -> None:
+    image = registry.push("denied:1", "one", Entrypoint=["/bin/busybox", "sh", "-c", "echo Permission denied; exit 1"])
+    with Nodes(docker) as cluster:
+        cluster.start(agents=0)
+        cluster.start_node(1, "--isolation=auto")
+        cluster.wait_until_ready()
+        output = cluster.refusal("app", image) + cluster.mosectl("logs", "app")
+        assert "Permission denied" in output and "--worker-write" not in output, output
+
+
+@pytest.mark.long
 def test_the_status_warns_of_a_frozen_container(cluster: Nodes, docker: Docker, registry: Registry) -> None:
     cluster.serve("app", registry.push("frozen:1", "one"), replicas=2)
     # Data that it has sent shortly before must not hide the silence.
@@ -73,6 +94,8 @@ def test_the_status_warns_of_a_frozen_container(cluster: Nodes, docker: Docker, 
     cluster.wait_until(lambda: "was silent for" in cluster.mosectl("status"), "the warning")
     assert sorted(len(each["warnings"]) for each in cluster.replicas("app")) == [0, 1]
     docker.command("unpause", frozen)
+    cluster.wait_until(lambda: "was silent for" not in cluster.mosectl("status"), "the end of the warning")
+    assert frozen in docker.ids()
 
 
 @pytest.mark.long

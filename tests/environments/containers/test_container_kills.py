@@ -118,6 +118,18 @@ def test_containers_of_a_deleted_pipeline_end_when_their_agent_returns(cluster: 
 
 
 @pytest.mark.long
+def test_an_agent_finds_its_containers_after_its_identity_has_moved(cluster: Nodes, registry: Registry) -> None:
+    cluster.serve("app", registry.push("orphan:1", "one"))
+    [orphan] = cluster.runtime.ids()
+    kill_with_children(cluster)
+    moved = (cluster.directory / "agent-1-identity").rename(cluster.directory / "moved-identity")
+    assert cluster.runtime.servers()
+    cluster.start_node(1, f"--identity={moved}", joins=True)
+    cluster.wait_until(lambda: orphan not in cluster.runtime.ids(), "the removal of the orphan")
+    cluster.wait_for_version("app", "one")
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["docker", "podman"])
 def test_containers_end_with_their_agent(name: str, registry: Registry, request: pytest.FixtureRequest) -> None:
     with Nodes(request.getfixturevalue(name)) as cluster:

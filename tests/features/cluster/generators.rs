@@ -74,3 +74,25 @@ async fn streams_outlast_a_node_drain_and_the_stop_of_their_agent_and_gateway() 
     cluster.clean_up();
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_status_names_a_worker_whose_stream_outlasts_its_revision() -> anyhow::Result<()> {
+    let cluster = Cluster::start(Options::minimal()).await?;
+    cluster.deploy(&manifest())?;
+    let (end, old) = (cluster.path("end"), cluster.newest_revision("parts")?);
+    let body = serde_json::to_string(&end)?;
+    let mut events = cluster.client(0).stream("/steps", body).await?;
+    assert_eq!(events.next().await?.as_deref(), Some("data: first"));
+
+    cluster.deploy(&manifest().replace("60s", "70s"))?;
+    cluster
+        .wait_for_status("the removal", TIMEOUT, |status| status.revisions() == 1)
+        .await?;
+    let status = cluster.run("status")?;
+    let old = old.to_string();
+    let is_named = |line: &str| line.split_whitespace().take(3).eq(["parts", &old, "steps"]);
+    assert!(status.lines().any(is_named), "{status}");
+    std::fs::write(end, "")?;
+    cluster.clean_up();
+    Ok(())
+}

@@ -38,6 +38,11 @@ impl Status {
             .join(": ")
     }
 
+    /// Returns the number of revisions of all pipelines.
+    pub fn revisions(&self) -> usize {
+        rows(&self.0["pipelines"]).count()
+    }
+
     pub fn leader(&self) -> Option<u64> {
         self.0["leader"].as_u64()
     }

@@ -191,5 +191,6 @@ fn to_message(record: &RevisionRecord) -> proto::RevisionRecord {
         replaced_by,
         reason,
         images: proto::StageImage::list(&record.spec),
+        stages: Vec::from_iter(record.spec.stages.iter().map(|stage| stage.name.clone())),
     }
 }

@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use serde::Deserialize;
 use tokio::process::Child;
 
-use super::{Containers, Launch, OWNER_LABEL, Plan};
+use super::{Containers, Launch, OWNER_LABEL, Plan, name_prefix};
 use crate::inherited_env::InheritedEnv;
 
 /// Runs its arguments when its input ends. Podman's first attempt fails if the monitor of the container was killed too.
@@ -47,7 +47,7 @@ impl Containers {
     /// Names a new container, and returns the command that runs it.
     pub fn begin(self: &Arc<Self>, mut plan: Plan<'_>) -> anyhow::Result<(Container, Launch)> {
         // A runtime frees a name only some time after the end of its container.
-        let name = format!("{}{:08x}", self.name_prefix(), rand::random::<u32>());
+        let name = format!("{}{:08x}", name_prefix(&self.owner), rand::random::<u32>());
         plan.labels.push((OWNER_LABEL, self.owner.clone()));
         let launch = plan.launch(self.runtime, &name)?;
         let guard = InheritedEnv::All

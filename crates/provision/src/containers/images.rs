@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, bail, ensure};
-use mosec_types::spec::ImageSpec;
+use mosec_types::spec::{IMAGE_SECRET, ImageSpec};
 use mosec_types::{PipelineName, Revision, Topology};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use tokio::process::Command;
 use tokio::sync::watch;
 
-use super::pull::{prove_access, pull};
+use super::pull::{check_login, prove_access, pull};
 use super::records::save;
 use super::runtime::{unless_missing, use_settings};
 use super::{Containers, Runtime};
@@ -25,6 +25,8 @@ pub struct Image {
     pub(super) reference: String,
     /// The port inside its containers.
     pub port: u16,
+    /// A fault that only a node without the image would notice.
+    pub warning: Option<String>,
     /// The daemon that has the image. `None` for Podman.
     pub(super) daemon_address: Option<String>,
 }
@@ -98,7 +100,9 @@ impl Containers {
             check_variables(name, &config.env.unwrap_or_default())?;
         }
         let exposed = config.exposed_ports.unwrap_or_default();
+        let login_error = check_login(secrets.value(IMAGE_SECRET)).err();
         Ok(Image {
+            warning: login_error.map(|error| format!("cannot pull its image on another node: {error}")),
             port: choose_port(image, exposed.keys().map(String::as_str))?,
             daemon_address: self.runtime.daemon_address().await,
             reference,

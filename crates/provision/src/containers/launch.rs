@@ -207,6 +207,7 @@ mod tests {
         (stage.needs.cpus, stage.needs.memory) = (500, 1 << 30);
         let plan = Plan {
             image: &Image {
+                warning: None,
                 reference: "app".into(),
                 port: 80,
                 daemon_address: None,

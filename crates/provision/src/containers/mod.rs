@@ -29,7 +29,7 @@ use tokio::sync::{Notify, watch};
 pub use self::container::{Container, ContainerState};
 pub use self::images::Image;
 pub use self::launch::{ContainerFiles, Launch, Plan};
-use self::records::Records;
+use self::records::{Records, replace_identity_path};
 pub use self::runtime::Runtime;
 
 /// Label with the [`Containers::owner`].
@@ -45,6 +45,8 @@ pub struct Containers {
     /// Identifies the agent on its host, also after a restart.
     owner: String,
     _owner_lock: Option<File>,
+    /// The owner of the previous run, if its directory has moved since.
+    previous_owner: Option<String>,
     /// Whether each pipeline must prove its own access to an image.
     is_isolated: bool,
     /// The interpreter that asks a registry for this proof.
@@ -94,7 +96,11 @@ impl Containers {
         let lock = File::open(&path).with_context(cannot_open)?;
         // A second agent with this directory keeps its random name, so that it leaves the containers of the first.
         if !matches!(lock.try_lock(), Err(std::fs::TryLockError::WouldBlock)) {
-            this.owner = hex::encode(&digest(&SHA256, path.as_os_str().as_encoded_bytes()).as_ref()[..8]);
+            this.owner = owner_of(&path);
+            let previous = data_dir.and_then(|dir| replace_identity_path(dir, &path));
+            // If it still exists, it may be that of another agent, from which `data_dir` was copied.
+            let moved = previous.filter(|previous| matches!(previous.try_exists(), Ok(false)));
+            this.previous_owner = moved.as_deref().map(owner_of);
             this._owner_lock = Some(lock);
             let has_unknown = data_dir.is_none() || !this.records.get_mut().is_empty();
             this.state.send_modify(|state| state.has_unknown = has_unknown);
@@ -107,6 +113,7 @@ impl Containers {
             runtime,
             owner: format!("{:016x}", rand::random::<u64>()),
             _owner_lock: None,
+            previous_owner: None,
             is_isolated: false,
             python: String::new(),
             records: Mutex::default(),
@@ -160,19 +167,11 @@ impl Containers {
 
     async fn sweep(&self) -> anyhow::Result<()> {
         let left = self.state.borrow().left.clone();
-        let filter = format!("--filter=label={OWNER_LABEL}={}", self.owner);
-        let listed = self
-            .runtime
-            .call(&["ps", "--all", &filter, "--format={{.Names}}"])
-            .await?;
-        // An image that was made from one of our containers passes its labels on to those of others.
-        let prefix = self.name_prefix();
-        for name in listed.lines().filter(|name| name.starts_with(&prefix)) {
-            if !self.state.borrow().active.contains_key(name) {
-                tracing::info!(name, "removing a container without a replica");
-                self.runtime.remove(name).await?;
-            }
+        let has_unknown = self.state.borrow().has_unknown;
+        if has_unknown && let Some(owner) = &self.previous_owner {
+            self.remove_inactive(owner).await?;
         }
+        self.remove_inactive(&self.owner).await?;
         self.state.send_modify(|state| {
             state.has_unknown = false;
             state.left.retain(|name, _| !left.contains_key(name));
@@ -180,9 +179,30 @@ impl Containers {
         Ok(())
     }
 
-    fn name_prefix(&self) -> String {
-        format!("mosec-{}-", self.owner)
+    async fn remove_inactive(&self, owner: &str) -> anyhow::Result<()> {
+        let filter = format!("--filter=label={OWNER_LABEL}={owner}");
+        let listed = self
+            .runtime
+            .call(&["ps", "--all", &filter, "--format={{.Names}}"])
+            .await?;
+        // An image that was made from one of our containers passes its labels on to those of others.
+        let prefix = name_prefix(owner);
+        for name in listed.lines().filter(|name| name.starts_with(&prefix)) {
+            if !self.state.borrow().active.contains_key(name) {
+                tracing::info!(name, "removing a container without a replica");
+                self.runtime.remove(name).await?;
+            }
+        }
+        Ok(())
     }
+}
+
+fn owner_of(identity_dir: &Path) -> String {
+    hex::encode(&digest(&SHA256, identity_dir.as_os_str().as_encoded_bytes()).as_ref()[..8])
+}
+
+fn name_prefix(owner: &str) -> String {
+    format!("mosec-{owner}-")
 }
 
 #[cfg(test)]
@@ -201,6 +221,23 @@ mod tests {
         assert_ne!(open(other.path()).owner, owner);
         drop(first);
         assert_eq!(open(dir.path()).owner, owner);
+    }
+
+    #[test]
+    fn containers_follow_a_moved_identity_but_not_a_copied_one() {
+        let root = tempfile::tempdir().unwrap();
+        let [first, copy, moved] = ["first", "copy", "moved"].map(|name| root.path().join(name));
+        let open = |dir: &Path| {
+            std::fs::create_dir_all(dir).unwrap();
+            let store = Containers::open(Runtime::Docker, dir, Some(root.path()), false, "").unwrap();
+            (store.owner.clone(), store.previous_owner.clone())
+        };
+        assert_eq!(open(&first).1, None);
+        let (owner, previous) = open(&copy);
+        assert_eq!(previous, None);
+        std::fs::rename(&copy, &moved).unwrap();
+        assert_eq!(open(&moved).1, Some(owner));
+        assert_eq!(open(&moved).1, None);
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, anyhow, ensure};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use mosec_types::spec::{DEFAULT_REGISTRY, IMAGE_SECRET, ImageName, ImageSpec};
@@ -100,16 +100,22 @@ fn cannot_pull(image: &ImageSpec, reason: &str, is_denied: bool, login: Option<&
     anyhow!("cannot pull {}: {reason}{hint}", image.name)
 }
 
+pub(super) fn check_login(login: Option<&[u8]>) -> anyhow::Result<()> {
+    ensure!(
+        login.is_none_or(|login| login.contains(&b':')),
+        "expected USER:PASSWORD in the secret that `image_secret` names, found no ':'"
+    );
+    Ok(())
+}
+
 /// Returns the file that `docker login` would write.
 fn config_with(runtime: Runtime, registry: &str, login: Option<&[u8]>) -> anyhow::Result<String> {
     let key = match (runtime, registry) {
         (Runtime::Docker, DEFAULT_REGISTRY) => format!("https://{HUB_LOGIN_HOST}/v1/"),
         _ => registry.to_owned(),
     };
+    check_login(login)?;
     let login = login.map(<[u8]>::trim_ascii);
-    if login.is_some_and(|login| !login.contains(&b':')) {
-        bail!("expected USER:PASSWORD in the secret that `image_secret` names, found no ':'");
-    }
     let nobody: &[u8] = match runtime {
         // Without an entry, it would ask the credential helper of the host.
         Runtime::Docker => b"",
@@ -143,7 +149,7 @@ async fn run(mut command: Command, report: impl Fn(String)) -> anyhow::Result<()
             report(layers.describe());
         }
     }
-    anyhow::ensure!(child.wait().await?.success(), last_line);
+    ensure!(child.wait().await?.success(), last_line);
     Ok(())
 }
 

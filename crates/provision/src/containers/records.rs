@@ -1,6 +1,8 @@
 //! Remembers the images that an agent has pulled or run, and decides which of them it still needs.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -10,6 +12,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 const FILE_NAME: &str = "images.json";
+const IDENTITY_FILE: &str = "identity-path";
 
 /// The images by their reference. An agent without any record has no containers.
 #[derive(Default)]
@@ -131,6 +134,19 @@ pub(super) async fn save(records: &Mutex<Records>) -> anyhow::Result<()> {
         Ok(())
     };
     mosec_tasks::spawn_blocking(write).await?
+}
+
+/// Records the directory that identifies the containers of this run. Returns that of the previous run, if it differs.
+pub(super) fn replace_identity_path(data_dir: &Path, identity_dir: &Path) -> Option<PathBuf> {
+    let (file, current) = (data_dir.join(IDENTITY_FILE), identity_dir.as_os_str().as_bytes());
+    let previous = std::fs::read(&file).ok();
+    if previous.as_deref() == Some(current) {
+        return None;
+    }
+    if let Err(error) = mosec_files::durable::write(&file, current) {
+        tracing::warn!(%error, "cannot write {}", file.display());
+    }
+    Some(OsString::from_vec(previous?).into())
 }
 
 #[cfg(test)]

@@ -127,7 +127,7 @@ impl Runtime {
         kind: &str,
         name: &str,
     ) -> anyhow::Result<Option<T>> {
-        let Some(output) = unless_missing(self.call(&[kind, "inspect", name]).await)? else {
+        let Some(output) = unless_missing(self.call(&[kind, "inspect", "--", name]).await)? else {
             return Ok(None);
         };
         let found = serde_json::from_str::<Vec<T>>(&output);

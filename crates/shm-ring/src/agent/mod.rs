@@ -103,8 +103,8 @@ pub enum WorkerEvent {
     LoopTime { watched_ms: u32, blocked_ms: u32 },
     /// A request has failed with this server error. Workers report only a few each second.
     Exception { text: String },
-    /// The worker has a fault that its responses do not show.
-    Warning { text: String },
+    /// The worker has a fault that its responses do not show. If it `has_ended`, the same text was sent before.
+    Warning { text: String, has_ended: bool },
     /// The worker accepts batches.
     Ready,
     /// The engine that the process has started accepts connections. `address`: path of a Unix socket, or `host:port`.
@@ -333,7 +333,7 @@ impl AgentChannel {
                 WorkerMessage::WarmingUp => WorkerEvent::WarmingUp,
                 WorkerMessage::SplitsRequests => WorkerEvent::SplitsRequests,
                 WorkerMessage::Exception { text } => WorkerEvent::Exception { text },
-                WorkerMessage::Warning { text } => WorkerEvent::Warning { text },
+                WorkerMessage::Warning { text, has_ended } => WorkerEvent::Warning { text, has_ended },
                 WorkerMessage::LoopTime {
                     watched_ms,
                     blocked_ms,

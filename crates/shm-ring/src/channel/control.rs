@@ -89,6 +89,7 @@ pub(crate) enum WorkerMessage {
     /// Only sent if the specification asks for it.
     Warning {
         text: String,
+        has_ended: bool,
     },
     Ready,
     /// The process is an engine that accepts connections at `address`.

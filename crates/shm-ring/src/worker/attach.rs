@@ -157,9 +157,11 @@ impl WorkerChannel {
     }
 
     /// Sends a [`WorkerEvent::Warning`](crate::WorkerEvent::Warning) with the first 1,000 characters of `text`.
-    pub fn report_warning(&self, text: &str) -> Result<(), ControlError> {
+    pub fn report_warning(&self, text: &str, has_ended: bool) -> Result<(), ControlError> {
         let text = text.chars().take(1000).collect();
-        self.shared.control.send(&WorkerMessage::Warning { text }, &[])
+        self.shared
+            .control
+            .send(&WorkerMessage::Warning { text, has_ended }, &[])
     }
 
     /// Reports the finished share of the job whose request has this id.

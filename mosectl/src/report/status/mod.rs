@@ -147,11 +147,18 @@ pub(crate) struct LeavingWorker {
     pub(crate) pipeline: Option<PipelineName>,
     pub(crate) revision: u64,
     stage: Option<String>,
+    stage_index: usize,
     replica: u32,
     pid: Option<u32>,
 }
 
 impl LeavingWorker {
+    /// Names a worker whose revision was removed.
+    pub(crate) fn set_names(&mut self, pipeline: &PipelineName, stages: &[String]) {
+        self.pipeline = Some(pipeline.clone());
+        self.stage = stages.get(self.stage_index).cloned();
+    }
+
     fn new(worker: &WorkerStatus, deployments: &[Deployment]) -> Self {
         let deployment = deployments.iter().find(|it| it.revision == worker.stage.revision);
         let stage = deployment.and_then(|it| it.spec.stage(worker.stage.stage));
@@ -159,6 +166,7 @@ impl LeavingWorker {
             pipeline: deployment.map(|it| it.spec.name.clone()),
             revision: worker.stage.revision.0,
             stage: stage.map(|it| it.name.clone()),
+            stage_index: worker.stage.stage.0.into(),
             replica: worker.replica.0,
             pid: worker.pid,
         }

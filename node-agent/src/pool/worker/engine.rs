@@ -1,6 +1,7 @@
 //! Connects requests with an engine, which is an HTTP server of this node.
 
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::pin::Pin;
@@ -48,6 +49,8 @@ pub(crate) struct Engine {
 pub(crate) struct Address {
     /// Path of a Unix socket, or `host:port`.
     pub(crate) text: String,
+    /// Whether `text` has an IP address other than loopback.
+    is_on_network: bool,
     /// The file to which `text` refers, if the engine is isolated.
     _socket: Option<OwnedFd>,
     queue: ListenQueue,
@@ -63,6 +66,7 @@ impl Address {
         let socket_dir = if text.starts_with('/') { own_dir } else { None };
         let Some(dir) = socket_dir else {
             return Ok(Self {
+                is_on_network: text.parse().is_ok_and(|it: SocketAddr| !it.ip().is_loopback()),
                 text,
                 _socket: None,
                 queue,
@@ -75,6 +79,7 @@ impl Address {
         let socket = open_without_links(path)?;
         Ok(Self {
             text: mosec_os::host::descriptor_path(&socket),
+            is_on_network: false,
             _socket: Some(socket),
             queue,
         })
@@ -150,7 +155,7 @@ impl Engine {
         let stream = TcpStream::connect(&self.address.text).await?;
         stream.set_nodelay(true)?;
         // Only on loopback does Linux reuse the ports of closed connections. A container would get 250 requests a second.
-        if stream.peer_addr().is_ok_and(|peer| !peer.ip().is_loopback()) {
+        if self.address.is_on_network {
             skip_time_wait(&stream)?;
         }
         Ok((Box::new(stream), None))

@@ -63,8 +63,9 @@ impl Replica {
         let exit = match run.start(report, start_permit, replacement).await {
             Ok(()) => {
                 inputs.code.record_ready();
-                for change in &inputs.code.changes {
-                    self.update(|status| status.add_warning(change));
+                let of_image = inputs.image.iter().flat_map(|image| &image.warning);
+                for warning in inputs.code.changes.iter().chain(of_image) {
+                    self.update(|status| status.add_warning(warning));
                 }
                 run.serve(limits).await
             }
@@ -170,9 +171,12 @@ impl<'a> Run<'a> {
                 Ok(())
             }
             // The worker has logged it.
-            Ok(WorkerEvent::Warning { text }) => {
+            Ok(WorkerEvent::Warning { text, has_ended }) => {
                 let text = self.process.mask.text(text);
-                replica.update(|status| status.add_warning(&text));
+                replica.update(|status| match has_ended {
+                    false => status.add_warning(&text),
+                    true => status.warnings.retain(|warning| !text.starts_with(warning)),
+                });
                 Ok(())
             }
             Ok(_) => Ok(()),

@@ -199,10 +199,15 @@ def _supervise(
     def warn_of_silence() -> None:
         is_ready.wait()
         time.sleep(_SILENCE_WARNING)
-        while address.silence() < _SILENCE_WARNING:
-            time.sleep(_HEALTH_INTERVAL)
         fix = f"if it hangs, it keeps its requests for the `timeout` of {timeout:g}s, so lower that"
-        _status.warn(name, f"was silent for {_SILENCE_WARNING:g}s after a request for {health}: {fix}")
+        warning = f"was silent for {_SILENCE_WARNING:g}s after a request for {health}: {fix}"
+        while True:
+            while address.silence() < _SILENCE_WARNING:
+                time.sleep(_HEALTH_INTERVAL)
+            _status.warn(name, warning)
+            while address.silence() >= _SILENCE_WARNING:
+                time.sleep(_HEALTH_INTERVAL)
+            _status.withdraw(warning)
 
     def check_health() -> None:
         problem = _wait_until_ready(address, health, timeout, start_timeout, rule.problem_at_start, note)
