@@ -59,7 +59,7 @@ OF_ENGINES = {
     "image": ["app", "example.com:5000/team/app:1.0"],
     "port": [80, 5000],
     "image_secret": ["registry"],
-    "affinity": ["prompt", "header:X-User"],
+    "affinity": ["prefix", "prompt", "header:X-User"],
     "host_header": ["localhost", "app.example.com"],
     "sessions": ["cookie", "header:X-Session", "field:task_id"],
 } | dict.fromkeys(["strict_health", "trust_forwarded", "redirect_root", "include_usage", "sticky_responses"], FLAGS)

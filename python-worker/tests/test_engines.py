@@ -434,7 +434,7 @@ def test_requests_use_all_engines(tmp_path: Path) -> None:
             response.close()
 
 
-@pytest.mark.parametrize("affinity", ["prompt", "header:X-User", "cookie:user"])
+@pytest.mark.parametrize("affinity", ["prefix", "prompt", "header:X-User", "cookie:user"])
 def test_turns_of_a_conversation_reach_the_same_engine(tmp_path: Path, affinity: str) -> None:
     def ask(user: int, turn: int) -> int:
         # The body of the last turn is longer than the part that the gateway reads.
@@ -598,7 +598,7 @@ def test_dry_run_starts_the_engines(tmp_path: Path) -> None:
         ({"num": 2, "env": [{"A": "1"}]}, "len(env) must equal to num"),
         ({"timeout": "0s"}, "timeout must be a number of seconds above 0 but you give 0.0"),
         ({"timeout": "soon"}, "timeout must be a number or a valid text: expected a time such as"),
-        ({"affinity": "header:"}, "affinity must be 'prompt', 'header:NAME' or 'cookie:NAME' but you give 'header:'"),
+        ({"affinity": "header:"}, "be 'prefix', 'prompt', 'header:NAME' or 'cookie:NAME' but you give 'header:'"),
         ({"start_timeout": 0}, "start_timeout must be a number of seconds above 0 but you give 0"),
         ({"max_concurrency": 0}, "max_concurrency must be no less than 1"),
         ({"strip": None}, "strip must be a string but you give <class 'NoneType'>"),

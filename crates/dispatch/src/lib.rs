@@ -33,7 +33,9 @@ pub use metrics::stage::BatchMetrics;
 pub use mosec_link::{AffinityKey, Demand, Offer, PartialBatch, Payload, Room, Window};
 pub use outage::Outages;
 pub use policy::targets::TargetId;
-pub use policy::{affinity, batch, concurrency, credit, cutoff, parts, places, queue, retry, sharing};
+pub use policy::{
+    affinity, batch, concurrency, credit, cutoff, key_balance, parts, places, queue, retry, sharing,
+};
 pub use registry::Registry;
 pub use request::class::{CallClass, QueueClass};
 pub use request::fact::Fact;

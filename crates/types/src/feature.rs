@@ -271,6 +271,12 @@ features! {
         format: 6,
         is_needed_by: |spec| engines(spec).any(|engine| engine.image.is_some()),
     },
+    /// [`Affinity::Prefix`](crate::spec::Affinity::Prefix).
+    PrefixAffinity = Declaration {
+        name: "affinity: prefix",
+        format: 6,
+        is_needed_by: |spec| spec.stages.iter().any(StageSpec::has_prefix_affinity),
+    },
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.

@@ -22,13 +22,14 @@ pub(crate) struct RevisionMeter {
     others: AtomicU64,
     input_tokens: AtomicU64,
     output_tokens: AtomicU64,
+    cached_tokens: AtomicU64,
     samples: Mutex<Samples<Totals>>,
 }
 
 #[derive(Clone, Default, PartialEq)]
 struct Totals {
     /// In the order of the fields of [`ResponseRates`].
-    counts: [u64; 8],
+    counts: [u64; 9],
     /// The numbers and counts of the used buckets.
     latencies: Vec<(u32, u32)>,
 }
@@ -66,6 +67,10 @@ impl RevisionMeter {
         self.output_tokens.fetch_add(output, Relaxed);
     }
 
+    pub(crate) fn count_cached_tokens(&self, cached: u64) {
+        self.cached_tokens.fetch_add(cached, Relaxed);
+    }
+
     /// Returns the rates, or `None` if the revision is idle. `successes`: all responses with 200 so far.
     pub(super) fn sample(&self, revision: Revision, successes: u64, now: Instant) -> Option<RevisionRates> {
         let last = self.totals(successes);
@@ -80,6 +85,7 @@ impl RevisionMeter {
             over_key_parallel,
             input_tokens,
             output_tokens,
+            cached_tokens,
         ] = std::array::from_fn(|at| last.counts[at].wrapping_sub(first.counts[at]) as f64 / seconds);
         let growth = |&(bucket, count): &(u32, u32)| {
             let found = first.latencies.binary_search_by_key(&bucket, |it| it.0);
@@ -97,6 +103,7 @@ impl RevisionMeter {
                 over_key_parallel,
                 input_tokens,
                 output_tokens,
+                cached_tokens,
             },
             latencies: last.latencies.iter().filter_map(growth).collect(),
         })
@@ -124,6 +131,7 @@ impl RevisionMeter {
                 self.over_key_parallel.load(Relaxed),
                 input,
                 output,
+                self.cached_tokens.load(Relaxed),
             ],
             latencies: (0..).zip(buckets).filter(|it| it.1 > 0).collect(),
         }
@@ -144,6 +152,7 @@ mod tests {
         assert_eq!(sample(0), None);
         meter.record_latency(short);
         meter.count_tokens(10, 20);
+        meter.count_cached_tokens(5);
         for status in [201, 499, 422, 408, 503, 429] {
             meter.count_status(status);
         }
@@ -155,6 +164,7 @@ mod tests {
         assert_eq!([it.over_key_rate, it.over_key_parallel], [0.2, 0.0]);
         assert_eq!([it.requests, it.errors, it.rejections], [1.0, 0.4, 0.2]);
         assert_eq!(it.client_errors, 0.2);
+        assert_eq!(it.cached_tokens, 1.0);
         assert_eq!(rates.latencies, [(latency::bucket_of(short), 0.2)]);
         assert_eq!(
             (rates.responses.input_tokens, rates.responses.output_tokens),

@@ -8,6 +8,7 @@ use crate::keys::KnownKey;
 /// The registered metrics.
 pub(crate) struct TokenFamilies {
     tokens: Counters,
+    cached: Counters,
     missing: Counters,
 }
 
@@ -15,6 +16,7 @@ pub(crate) struct TokenFamilies {
 pub(crate) struct TokenCounters {
     pub(crate) input: IntCounter,
     pub(crate) output: IntCounter,
+    pub(crate) cached: IntCounter,
     pub(crate) missing: IntCounter,
 }
 
@@ -25,6 +27,11 @@ impl TokenFamilies {
                 "mosec_gateway_tokens_total",
                 "Tokens in the `usage` of responses on routes with `models`. `kind` is input or output. `key` is the name of the API key, or empty.",
                 &["key", "model", "kind"],
+            )?,
+            cached: registry.counters(
+                "mosec_gateway_cached_tokens_total",
+                "Input tokens that an engine has found in its cache, according to its responses on routes with `models`. `mosec_gateway_tokens_total` includes them.",
+                &["model"],
             )?,
             missing: registry.counters(
                 "mosec_gateway_usage_missing_total",
@@ -45,6 +52,7 @@ impl TokenFamilies {
         TokenCounters {
             input: counter("input"),
             output: counter("output"),
+            cached: self.cached.with_label_values(&[model]),
             missing: self.missing.with_label_values(&[model]),
         }
     }

@@ -52,7 +52,7 @@ pub(crate) fn affinity_key(route: &Route, headers: &HeaderMap) -> Option<Affinit
         Affinity::Header(name) => headers.get(name).map(HeaderValue::as_bytes),
         Affinity::Cookie(name) => find_cookie(headers, name),
         Affinity::Model => route.model.as_deref().map(str::as_bytes),
-        Affinity::Prompt => None,
+        Affinity::Prompt | Affinity::Prefix => None,
     };
     let stored = || {
         Some(AffinityKey(

@@ -28,6 +28,7 @@ use self::table::RouteTable;
 use self::weighted::PathRoutes;
 use crate::metrics::revision::RevisionFamilies;
 use crate::on_demand::Gates;
+use crate::prefix::Prefixes;
 
 /// The current routes and their dispatchers. [`topology`] updates them.
 pub(crate) struct Router {
@@ -44,6 +45,7 @@ pub(crate) struct Router {
     pub(crate) gates: Gates,
     pub(crate) unready_stages: UnreadyStages,
     pub(crate) session_nodes: SessionNodes,
+    pub(crate) prefixes: Prefixes,
     families: Arc<RevisionFamilies>,
     replica_grace: Duration,
     health_paths: Vec<String>,
@@ -66,6 +68,7 @@ impl Router {
             gates,
             unready_stages: UnreadyStages::default(),
             session_nodes: SessionNodes::default(),
+            prefixes: Prefixes::default(),
             families,
             replica_grace,
             health_paths,

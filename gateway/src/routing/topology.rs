@@ -81,6 +81,7 @@ pub(crate) fn apply(router: &Router, keys: &Keys, topology: &Topology, links: Op
     router.has_jobs.store(has_jobs, Ordering::Relaxed);
     router.set_routes(&routes);
     router.gates.apply(topology);
+    router.prefixes.apply(topology);
     if topology.version > 0 {
         router.has_topology.store(true, Ordering::Relaxed);
     }

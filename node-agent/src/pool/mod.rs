@@ -28,6 +28,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use mosec_dispatch::batch::BatchLimits;
+use mosec_dispatch::key_balance::KeyBalance;
 use mosec_dispatch::queue::Queue;
 use mosec_dispatch::retry::RetryPolicy;
 use mosec_dispatch::sharing::Sharing;
@@ -94,6 +95,8 @@ struct PoolState {
     /// `queue`.
     suspects: VecDeque<QueuedRequest>,
     running_suspects: usize,
+    /// Only used for an engine with `affinity: prefix`.
+    key_balance: KeyBalance,
     /// Whether the workers split requests into items.
     has_lists: bool,
     collecting: parts::Collecting,

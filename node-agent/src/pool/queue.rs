@@ -13,7 +13,7 @@ use mosec_dispatch::queue::{EXPIRY_CHECK_INTERVAL, QueuePosition};
 use mosec_dispatch::retry::FailureCause;
 use mosec_dispatch::{AffinityKey, Demand, DispatchedBatch, Target, cutoff};
 use mosec_shm_ring::{SubmitError, now_micros};
-use mosec_types::{ErrorCode, StageKey};
+use mosec_types::{ErrorCode, StageKey, StageSpec};
 use tokio::time::Instant;
 
 use super::retries::return_to_owners;
@@ -233,13 +233,20 @@ impl Pool {
         }
         let worker = match (pinned, affinity) {
             (Some(worker), _) => worker,
-            (None, Some(key)) => state.pick_worker_by_affinity(key)?,
+            (None, Some(key)) if self.has_prefix_affinity() => state.pick_worker_by_prefix(key)?,
+            (None, Some(key)) => affinity::pick(key, state.affinity_candidates()?)?.clone(),
             (None, None) => state.pick_worker(|_| true)?,
         };
         if repeat.is_some_and(|it| self.divert_repeat(&worker, it, state)) {
             return self.plan_batch(state);
         }
         Some((first, worker, limits))
+    }
+
+    fn has_prefix_affinity(&self) -> bool {
+        self.spec
+            .stage(self.stage.stage)
+            .is_some_and(StageSpec::has_prefix_affinity)
     }
 
     /// Removes the requests that no worker could finish, if this one has been late. Returns whether there were any.
@@ -360,7 +367,20 @@ impl PoolState {
         self.open_workers().find(|worker| worker.replica == replica)
     }
 
-    fn pick_worker_by_affinity(&self, key: AffinityKey) -> Option<Arc<Worker>> {
+    fn pick_worker_by_prefix(&mut self, key: AffinityKey) -> Option<Arc<Worker>> {
+        // The candidates borrow the whole state.
+        let mut balance = std::mem::take(&mut self.key_balance);
+        let picked = self
+            .affinity_candidates()
+            .and_then(|candidates| balance.pick(key, candidates, Instant::now()).cloned());
+        self.key_balance = balance;
+        picked
+    }
+
+    /// Returns `None` if no worker has a free place.
+    fn affinity_candidates(
+        &self,
+    ) -> Option<impl Iterator<Item = (&Arc<Worker>, Candidate<impl AsRef<[u8]>>)> + Clone> {
         let best = self
             .open_workers()
             .filter(|it| it.has_free_place())
@@ -368,7 +388,7 @@ impl PoolState {
             .min()?;
         let candidates = self
             .open_workers()
-            .filter(|it| it.access() == best)
+            .filter(move |it| it.access() == best)
             .map(|worker| {
                 let candidate = Candidate {
                     name: worker.replica.0.to_le_bytes(),
@@ -377,6 +397,6 @@ impl PoolState {
                 };
                 (worker, candidate)
             });
-        affinity::pick(key, candidates).cloned()
+        Some(candidates)
     }
 }

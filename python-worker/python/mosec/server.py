@@ -239,7 +239,7 @@ class Server:
         all servers, or a list for each. `timeout`: longest time without data in s. `max_concurrency`: maximum number of
         requests in one server; further ones wait. `strip`: start of the path that the server does not get. `health`:
         path that responds without an error when the server is ready. `start_timeout`: maximum time until then,
-        in s. `affinity`: sends requests with the same "prompt", "header:NAME" or "cookie:NAME" to the same server.
+        in s. `affinity`: sends requests with the same "prefix", "prompt", "header:NAME" or "cookie:NAME" to one server.
         `public`: the routes need no API key, even if the service requires keys. `delivery`: "retry" repeats all
         requests of a server that fails, "at_most_once" none, and the default those for which this is harmless.
         `strict_health`: a 4xx from `health` is an error; the default if you set `health`. `trust_forwarded`: any client

@@ -117,6 +117,7 @@ impl From<ResponseRates> for proto::ResponseRates {
             over_key_parallel: rates.over_key_parallel as f32,
             input_tokens: rates.input_tokens as f32,
             output_tokens: rates.output_tokens as f32,
+            cached_tokens: rates.cached_tokens as f32,
         }
     }
 }
@@ -132,6 +133,7 @@ impl From<proto::ResponseRates> for ResponseRates {
             over_key_parallel: valid(message.over_key_parallel).into(),
             input_tokens: valid(message.input_tokens).into(),
             output_tokens: valid(message.output_tokens).into(),
+            cached_tokens: valid(message.cached_tokens).into(),
         }
     }
 }
@@ -175,6 +177,7 @@ mod tests {
             over_key_parallel: 7.5,
             input_tokens: 3.5,
             output_tokens: 4.5,
+            cached_tokens: 3.25,
         };
         let recent = Recent {
             stages: vec![(StageKey { revision, stage }, work)],

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use mosec_types::feature::Feature;
 use mosec_types::spec::{
-    Batching, Delivery, EngineRules, EngineSpec, IMAGE_SECRET, ImageSpec, JobSpec, ModelFiles, Protocol,
-    PythonSource, SecretUse, Spread,
+    Affinity, Batching, Delivery, EngineRules, EngineSpec, IMAGE_SECRET, ImageSpec, JobSpec, ModelFiles,
+    Protocol, PythonSource, SecretUse, Spread,
 };
 use mosec_types::units::to_millis;
 use mosec_types::{KeyPolicy, PipelineSpec, RouteSpec, StageSpec};
@@ -416,7 +416,12 @@ impl From<&EngineSpec> for proto::EngineSpec {
             command: engine.command.clone(),
             health: engine.health.clone(),
             start_timeout_ms: to_millis(engine.start_timeout),
-            affinity: engine.affinity.clone().map(Into::into),
+            affinity: engine
+                .affinity
+                .clone()
+                .filter(|it| *it != Affinity::Prefix)
+                .map(Into::into),
+            prefix_affinity: engine.affinity == Some(Affinity::Prefix),
             strict_health: engine.rules.strict_health,
             safe_retries: engine.rules.safe_retries,
             check_forwarded: engine.rules.check_forwarded,
@@ -436,7 +441,10 @@ impl TryFrom<proto::EngineSpec> for EngineSpec {
     type Error = ConvertError;
 
     fn try_from(message: proto::EngineSpec) -> Result<Self, ConvertError> {
-        let affinity = message.affinity.map(|text| parse("engine.affinity", text));
+        let affinity = match message.prefix_affinity {
+            true => Some(Ok(Affinity::Prefix)),
+            false => message.affinity.map(|text| parse("engine.affinity", text)),
+        };
         Ok(Self {
             command: message.command,
             health: message.health,

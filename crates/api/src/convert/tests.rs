@@ -47,7 +47,7 @@ prop_compose! {
     fn engine()(
         (command, health) in ("[a-z {}]{1,9}", "/[a-z]{0,6}"),
         start_timeout in millis(),
-        affinity in prop::option::of("prompt|(header|cookie):[a-zA-Z-]{1,9}"),
+        affinity in prop::option::of("prefix|prompt|(header|cookie):[a-zA-Z-]{1,9}"),
         [strict_health, safe_retries, check_forwarded, redirect_root] in any::<[bool; 4]>(),
         [include_usage, sticky_responses] in any::<[bool; 2]>(),
         sessions in prop::option::of("cookie|(header|field):[a-zA-Z-]{1,9}"),

@@ -1,8 +1,10 @@
 //! Names the stages that limit a pipeline, and the settings that would help (ADR 70). Pure.
 //!
 //! [`limit`] finds the stages, [`remedy`] chooses the change, and this module puts both into words. If no stage is at
-//! its limit, [`idle`] looks for a setting that keeps requests from the replicas.
+//! its limit, [`idle`] looks for a setting that keeps requests from the replicas. [`cache`] looks at the tokens of
+//! language models.
 
+mod cache;
 mod idle;
 mod limit;
 mod remedy;
@@ -13,6 +15,7 @@ use std::fmt;
 use mosec_cli::terminal::sanitize;
 use serde::Serialize;
 
+pub use self::cache::advise_on_cache;
 pub use self::idle::{Jobs, Withheld, explain_idle};
 use self::limit::Limit;
 pub(crate) use self::limit::add_waiting;
@@ -36,7 +39,7 @@ pub struct Advice {
     pub(crate) setting: Option<&'static str>,
     pub(crate) value: Option<String>,
     pub(crate) command: Option<String>,
-    /// The advice for further limiting stages.
+    /// The advice for further limiting stages, and about the cache.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) others: Vec<Advice>,
     /// Whether the stage would grow if its pipeline had no rollout.
@@ -56,6 +59,12 @@ impl Advice {
             others: Vec::new(),
             awaits_rollout: false,
         }
+    }
+
+    /// Adds advice with another cause, which is shown after this one.
+    pub fn followed_by(mut self, other: Self) -> Self {
+        self.others.push(other);
+        self
     }
 
     /// Adds that the weight of a canary keeps requests from the idle replicas of another revision.

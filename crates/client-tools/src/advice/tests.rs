@@ -490,3 +490,46 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn prefix_affinity_is_suggested_only_if_long_prompts_miss_the_caches_of_several_replicas() {
+    let suggests =
+        |affinity: Option<Affinity>, replicas, (requests, input_tokens, cached_tokens), last_stage| {
+            let mut spec = engine();
+            spec.engine.as_mut().unwrap().affinity = affinity;
+            let stages = [Stage::new(&spec, replicas, StageLoad::default()); 2];
+            let routes = [0, last_stage].map(|stage| {
+                let route = serde_json::json!({"path": "/v1", "stages": [stage], "models": ["m"]});
+                serde_json::from_value::<RouteSpec>(route).unwrap()
+            });
+            let rates = mosec_types::recent::ResponseRates {
+                requests,
+                input_tokens,
+                cached_tokens,
+                ..Default::default()
+            };
+            advise_on_cache(&routes, &stages, &rates)
+        };
+    let scattered = (10.0, 20_000.0, 6_000.0);
+    let advice = suggests(None, 4, scattered, 0).unwrap();
+    assert!(
+        advice.problem.contains("4 replicas of stage llm find only 30%"),
+        "{advice}"
+    );
+    assert_eq!(
+        (advice.setting, advice.value),
+        (Some("affinity"), Some("prefix".into()))
+    );
+    assert!(suggests(Some(Affinity::Prompt), 2, scattered, 0).is_some());
+
+    assert_eq!(suggests(None, 1, scattered, 0), None);
+    assert_eq!(suggests(None, 4, scattered, 1), None);
+    for affinity in [Affinity::Prefix, Affinity::Header("x-user".into())] {
+        assert_eq!(suggests(Some(affinity), 4, scattered, 0), None);
+    }
+    let (warm, unique) = ((10.0, 20_000.0, 16_000.0), (10.0, 20_000.0, 100.0));
+    let (short, rare) = ((10.0, 1_000.0, 300.0), (0.4, 2_000.0, 600.0));
+    for rates in [warm, unique, short, rare, (0.0, 0.0, 0.0)] {
+        assert_eq!(suggests(None, 4, rates, 0), None, "{rates:?}");
+    }
+}

@@ -387,7 +387,10 @@ impl Dispatcher {
                 let pinned = oldest
                     .pin()
                     .and_then(|pin| state.targets.find_open(|target| target.name() == pin.node));
-                pinned.or_else(|| state.targets.pick_by_affinity(key, |target| target.name()))
+                pinned.or_else(|| match self.config.has_prefix_affinity {
+                    true => state.targets.pick_by_prefix(key, |target| target.name(), now),
+                    false => state.targets.pick_by_affinity(key, |target| target.name()),
+                })
             });
             let collected = (!is_retry).then(|| {
                 // The time before `oldest` arrived belongs to requests that have expired or were sent earlier.

@@ -10,9 +10,11 @@ use siphasher::sip::SipHasher13;
 
 /// A candidate with fewer requests is never overloaded, because small numbers often differ much by chance.
 const MIN_OVERLOAD_REQUESTS: usize = 8;
-/// A candidate is overloaded if its utilization is this many times the mean. With a smaller factor, random differences
-/// would move many requests.
+/// A candidate is overloaded if its utilization is this many times the mean of all candidates, itself included. With a
+/// smaller factor, random differences would move many requests.
 const OVERLOAD_FACTOR: usize = 2;
+/// The same for the mean of the other candidates. One of two candidates reaches twice the mean only with all requests.
+const OVERLOAD_FACTOR_OF_OTHERS: usize = 3;
 
 /// A node or a replica that may get a request.
 #[derive(Debug, Clone, Copy)]
@@ -27,9 +29,24 @@ pub struct Candidate<N> {
 
 impl<N: AsRef<[u8]>> Candidate<N> {
     pub(super) fn score(&self, key: AffinityKey) -> f64 {
+        self.weighted_score(key, self.capacity as f64)
+    }
+
+    pub(super) fn weighted_score(&self, key: AffinityKey, weight: f64) -> f64 {
         let hash = SipHasher13::new_with_keys(key.0.get().into(), 0).hash(self.name.as_ref());
         let uniform = (f64::from(hash as u32) + 0.5) / (f64::from(u32::MAX) + 1.0);
-        self.capacity as f64 / -uniform.ln()
+        weight / -uniform.ln()
+    }
+
+    /// `requests` and `capacity` are the sums of all candidates.
+    fn is_overloaded(&self, requests: usize, capacity: usize) -> bool {
+        let exceeds = |factor: usize, requests: usize, capacity: usize| {
+            capacity > 0 && self.requests * capacity >= factor * requests * self.capacity
+        };
+        let (other_requests, other_capacity) = (requests - self.requests, capacity - self.capacity);
+        self.requests >= MIN_OVERLOAD_REQUESTS
+            && (exceeds(OVERLOAD_FACTOR, requests, capacity)
+                || exceeds(OVERLOAD_FACTOR_OF_OTHERS, other_requests, other_capacity))
     }
 }
 
@@ -38,15 +55,20 @@ pub fn pick<T, N: AsRef<[u8]>>(
     key: AffinityKey,
     candidates: impl Iterator<Item = (T, Candidate<N>)> + Clone,
 ) -> Option<T> {
+    pick_best(candidates, |candidate| candidate.score(key))
+}
+
+/// Picks the candidate with the highest score among those that are neither full nor overloaded.
+pub(super) fn pick_best<T, N: AsRef<[u8]>>(
+    candidates: impl Iterator<Item = (T, Candidate<N>)> + Clone,
+    score: impl Fn(&Candidate<N>) -> f64,
+) -> Option<T> {
     let requests: usize = candidates.clone().map(|(_, candidate)| candidate.requests).sum();
     let capacity: usize = candidates.clone().map(|(_, candidate)| candidate.capacity).sum();
-    let is_overloaded = |candidate: &Candidate<N>| {
-        candidate.requests >= MIN_OVERLOAD_REQUESTS
-            && candidate.requests * capacity >= OVERLOAD_FACTOR * requests * candidate.capacity
-    };
     candidates
-        .filter(|(_, candidate)| candidate.requests < candidate.capacity && !is_overloaded(candidate))
-        .map(|(value, candidate)| (value, candidate.score(key)))
+        .filter(|(_, candidate)| candidate.requests < candidate.capacity)
+        .filter(|(_, candidate)| !candidate.is_overloaded(requests, capacity))
+        .map(|(value, candidate)| (value, score(&candidate)))
         .max_by(|(_, a), (_, b)| a.total_cmp(b))
         .map(|(value, _)| value)
 }
@@ -99,6 +121,16 @@ mod tests {
             let picked = pick_from(key, &[(own, 64), (others, 64), (others, 64)]).unwrap();
             assert_eq!(picked == 0, stays, "{own} and {others} requests");
         }
+    }
+
+    #[test]
+    fn two_candidates_share_the_requests_of_one_key() {
+        let mut loads = [(0, 256); 2];
+        for _ in 0..40 {
+            loads[pick_from(0, &loads).unwrap()].0 += 1;
+        }
+        assert_eq!(loads[0].0.max(loads[1].0), 30);
+        assert_eq!(pick_from(0, &[(40, 256)]), Some(0));
     }
 
     proptest! {

@@ -5,6 +5,7 @@ pub mod batch;
 pub mod concurrency;
 pub mod credit;
 pub mod cutoff;
+pub mod key_balance;
 pub(crate) mod load;
 pub mod parts;
 pub mod places;

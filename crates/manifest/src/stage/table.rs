@@ -291,10 +291,13 @@ pub fn limits() -> Vec<Setting> {
             )
             .read(|stage, is_on| stage.private_directory = is_on),
         Key::text("affinity")
-            .with("pattern", any_case("^(prompt|model|(header|cookie):[^ ]+)$"))
+            .with(
+                "pattern",
+                any_case("^(prefix|prompt|model|(header|cookie):[^ ]+)$"),
+            )
             .help(
                 "Sends related requests to the same replica of a first stage: by `header:NAME` or \
-                 `cookie:NAME`, for workers also by `model`, and for engines by `prompt`.",
+                 `cookie:NAME`, for workers also by `model`, and for engines by `prefix` or `prompt`.",
             )
             .read(|stage, affinity| match &mut stage.engine {
                 Some(engine) => engine.affinity = Some(affinity),

@@ -370,7 +370,7 @@ fn mistakes_with_engines_are_reported_with_their_position() {
         (
             ENGINE,
             "    affinity: user\n",
-            "p.yaml:5:15: stages[0].affinity: expected prompt, model, header:NAME or cookie:NAME, found \"user\"",
+            "p.yaml:5:15: stages[0].affinity: expected prefix, prompt, model, header:NAME or cookie:NAME, found \"user\"",
         ),
         (
             ENGINE,

@@ -112,6 +112,8 @@ pub struct ResponseRates {
     pub over_key_parallel: f64,
     pub input_tokens: f64,
     pub output_tokens: f64,
+    /// The part of `input_tokens` that engines have found in their caches.
+    pub cached_tokens: f64,
 }
 
 impl std::ops::AddAssign for ResponseRates {
@@ -124,6 +126,7 @@ impl std::ops::AddAssign for ResponseRates {
         self.over_key_parallel += other.over_key_parallel;
         self.input_tokens += other.input_tokens;
         self.output_tokens += other.output_tokens;
+        self.cached_tokens += other.cached_tokens;
     }
 }
 

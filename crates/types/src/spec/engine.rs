@@ -102,6 +102,8 @@ pub enum Affinity {
     Cookie(String),
     /// The start of the conversation in a request of the OpenAI API. Only for engines.
     Prompt,
+    /// The first part of the prompt's text that not too many requests share (ADR 108). Only for engines.
+    Prefix,
     /// The name among the `models` of the route. Only for workers.
     Model,
 }
@@ -119,9 +121,10 @@ impl TryFrom<String> for Affinity {
             ("header", Some(name)) if is_name(name) => Ok(Self::Header(name.into())),
             ("cookie", Some(name)) if is_name(name) => Ok(Self::Cookie(name.into())),
             ("prompt", None) => Ok(Self::Prompt),
+            ("prefix", None) => Ok(Self::Prefix),
             ("model", None) => Ok(Self::Model),
             _ => Err(format!(
-                "expected prompt, model, header:NAME or cookie:NAME, found {text:?}"
+                "expected prefix, prompt, model, header:NAME or cookie:NAME, found {text:?}"
             )),
         }
     }
@@ -133,6 +136,7 @@ impl From<Affinity> for String {
             Affinity::Header(name) => format!("header:{name}"),
             Affinity::Cookie(name) => format!("cookie:{name}"),
             Affinity::Prompt => "prompt".into(),
+            Affinity::Prefix => "prefix".into(),
             Affinity::Model => "model".into(),
         }
     }

@@ -344,12 +344,15 @@ impl PipelineSpec {
         let routes = || self.routes.iter().filter(is_first);
         let problem = match (&stage.engine, &stage.affinity) {
             (Some(engine), None) if engine.affinity == Some(Affinity::Model) => {
-                "`model` only applies to workers: use prompt, header:NAME or cookie:NAME"
+                "`model` only applies to workers: use prefix, prompt, header:NAME or cookie:NAME"
             }
             (_, None) => return,
             (Some(_), _) => "only applies to workers: set the `affinity` of the engine instead",
             (_, Some(Affinity::Prompt)) => {
                 "`prompt` only applies to stages with `engine`: use header:NAME, cookie:NAME or model"
+            }
+            (_, Some(Affinity::Prefix)) => {
+                "`prefix` only applies to stages with `engine`: use header:NAME, cookie:NAME or model"
             }
             _ if routes().next().is_none() => {
                 "only applies to the first stage of a route, and not to calls or later stages: remove it"
@@ -508,6 +511,9 @@ mod tests {
             }),
             ("stages[0].affinity", |s| {
                 s.stages[0].affinity = Some(Affinity::Prompt)
+            }),
+            ("stages[0].affinity", |s| {
+                s.stages[0].affinity = Some(Affinity::Prefix)
             }),
             ("stages[0].affinity", |s| {
                 s.stages[0].affinity = Some(Affinity::Model)

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use super::engine::{DEFAULT_ENGINE_CONCURRENCY, DEFAULT_ENGINE_TIMEOUT, ENGINE_MIME, EngineSpec};
+use super::engine::{Affinity, DEFAULT_ENGINE_CONCURRENCY, DEFAULT_ENGINE_TIMEOUT, ENGINE_MIME, EngineSpec};
 use super::model_files::{self, ModelFiles};
 use super::secret_use::SecretUse;
 use super::spread::{self, Spread};
@@ -128,7 +128,7 @@ pub struct StageSpec {
     pub preload: bool,
     /// The part of a request that selects its worker. An engine has its own setting.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub affinity: Option<super::engine::Affinity>,
+    pub affinity: Option<Affinity>,
     /// Whether each process runs in its own copy of the source directory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub private_directory: bool,
@@ -268,6 +268,11 @@ impl StageSpec {
         self.env
             .first()
             .is_some_and(|env| env.contains_key(Self::ASYNC_MARK))
+    }
+
+    /// Returns whether the stage is an engine with [`Affinity::Prefix`].
+    pub fn has_prefix_affinity(&self) -> bool {
+        matches!(&self.engine, Some(engine) if matches!(engine.affinity, Some(Affinity::Prefix)))
     }
 
     fn validate_preload(&self, at: &str, problems: &mut Problems) {

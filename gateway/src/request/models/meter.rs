@@ -114,5 +114,9 @@ impl Drop for Reading {
         if self.expects_usage && input.or(output).is_none() {
             self.counters.missing.inc();
         }
+        if let Some(cached) = self.scanner.cached_tokens() {
+            self.counters.cached.inc_by(cached.into());
+            self.revision.recent.count_cached_tokens(cached.into());
+        }
     }
 }

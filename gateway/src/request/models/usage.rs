@@ -31,6 +31,7 @@ pub(super) struct UsageScanner {
     outlines: Outlines,
     /// The last value of each of [`NUMBERS`], because streams may have running totals, or each number in another event.
     numbers: [Option<u32>; NUMBERS.len()],
+    cached: Option<u32>,
 }
 
 impl UsageScanner {
@@ -38,6 +39,7 @@ impl UsageScanner {
         Self {
             outlines: Outlines::new(has_events),
             numbers: Default::default(),
+            cached: None,
         }
     }
 
@@ -45,9 +47,14 @@ impl UsageScanner {
         self.outlines.push(data, &mut |outline| {
             // Most events have no numbers.
             if memmem::find(outline, b"_tokens").is_some() {
-                read_numbers(&json::to_standard(outline), &mut self.numbers);
+                read_numbers(&json::to_standard(outline), &mut self.numbers, &mut self.cached);
             }
         });
+    }
+
+    /// Returns the part of the input tokens that the engine has found in its cache, if it reports both.
+    pub(super) fn cached_tokens(&self) -> Option<u32> {
+        Some(self.cached?.min(self.tokens().input?))
     }
 
     pub(super) fn tokens(&self) -> Tokens {
@@ -75,7 +82,7 @@ impl UsageScanner {
     }
 }
 
-fn read_numbers(outline: &[u8], numbers: &mut [Option<u32>]) {
+fn read_numbers(outline: &[u8], numbers: &mut [Option<u32>], cached: &mut Option<u32>) {
     let Some(outer) = json::Object::parse(outline) else {
         return;
     };
@@ -95,14 +102,22 @@ fn read_numbers(outline: &[u8], numbers: &mut [Option<u32>]) {
             &usage,
         ] {
             for (name, number) in NUMBERS.iter().zip(&mut *numbers) {
-                // Cohere's numbers are floats.
-                let found = place[name]
-                    .as_f64()
-                    .filter(|found| (0.0..=u32::MAX.into()).contains(found));
-                *number = found.map(|found| found as u32).or(*number);
+                *number = to_count(&place[name]).or(*number);
             }
         }
+        // The places of OpenAI's chats, of its responses, of Anthropic, and of earlier releases of llama.cpp.
+        *cached = to_count(&usage["prompt_tokens_details"]["cached_tokens"])
+            .or_else(|| to_count(&usage["input_tokens_details"]["cached_tokens"]))
+            .or_else(|| to_count(&usage["cache_read_input_tokens"]))
+            .or_else(|| response.object("timings")?.get("cache_n"))
+            .or(*cached);
     }
+}
+
+fn to_count(value: &Value) -> Option<u32> {
+    // Cohere's numbers are floats.
+    let number = value.as_f64()?;
+    (0.0..=u32::MAX.into()).contains(&number).then_some(number as u32)
 }
 
 #[cfg(test)]
@@ -198,6 +213,48 @@ mod tests {
                     );
                 }
             }
+        }
+    }
+
+    #[test]
+    fn cached_tokens_are_a_part_of_the_input() {
+        for (objects, expected) in [
+            (
+                r#"{"usage":{"prompt_tokens":9,"prompt_tokens_details":{"cached_tokens":7}}}"#,
+                Some(7),
+            ),
+            (
+                r#"{"response":{"usage":{"input_tokens":9,"input_tokens_details":{"cached_tokens":7}}}}"#,
+                Some(7),
+            ),
+            (
+                r#"{"message":{"usage":{"input_tokens":2,"cache_read_input_tokens":7}}} {"usage":{"output_tokens":5}}"#,
+                Some(7),
+            ),
+            (
+                r#"{"usage":{"prompt_tokens":9},"timings":{"cache_n":7,"prompt_n":2}}"#,
+                Some(7),
+            ),
+            (
+                r#"{"usage":{"prompt_tokens":9,"prompt_tokens_details":{"cached_tokens":99}}}"#,
+                Some(9),
+            ),
+            (
+                r#"{"usage":{"prompt_tokens":9,"prompt_tokens_details":null}}"#,
+                None,
+            ),
+            (
+                r#"{"tokens_cached":9,"max_tokens":1,"timings":{"cache_n":7}}"#,
+                None,
+            ),
+        ] {
+            let mut scanner = UsageScanner::new(false);
+            scanner.scan(objects.as_bytes());
+            assert_eq!(scanner.cached_tokens(), expected, "{objects}");
+            assert!(
+                expected.is_none() || scanner.tokens().input == Some(9),
+                "{objects}"
+            );
         }
     }
 

@@ -11,11 +11,16 @@ use serde::de::IgnoredAny;
 
 use super::request_body::ClientBody;
 use crate::http::json::{read, skip, to_standard};
+use crate::request::body_work;
 use crate::request::session_id::affinity_key;
+use crate::routing::Router;
 use crate::routing::route::Route;
 
 /// Size of the part of a body that is searched for a prompt. The request is not queued until it has arrived.
 const MAX_SCANNED_BYTES: usize = 64 * 1024;
+/// The same for `prefix`: about a million tokens. It exceeds the text that counts, because clients send `model` and
+/// `tools` after the messages, and a conversation would move when they no longer fit.
+const MAX_PREFIX_SCANNED_BYTES: usize = 4 * 1024 * 1024;
 /// Time limit for that part, because a client may wait for a response before it sends more.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Size of the start of a plain text that identifies it. Later requests often add to the end.
@@ -27,16 +32,37 @@ const TEXT_PREFIX_BYTES: usize = 1024;
 ///
 /// Returns an error if the body is needed and cannot be read.
 pub(super) async fn find_key(
+    router: &Router,
     route: &Route,
     headers: &HeaderMap,
     body: &ClientBody,
 ) -> Result<Option<AffinityKey>, ErrorCode> {
-    if route.affinity() != Some(&Affinity::Prompt) {
-        return Ok(affinity_key(route, headers));
+    match route.affinity() {
+        Some(Affinity::Prompt) => {
+            let start = read_start(body, MAX_SCANNED_BYTES).await?;
+            Ok(find_prompt(&to_standard(&start)).map(AffinityKey::of))
+        }
+        Some(Affinity::Prefix) => Box::pin(find_prefix_key(router, route, body)).await,
+        _ => Ok(affinity_key(route, headers)),
     }
-    let read = tokio::time::timeout(SCAN_TIMEOUT, body.read_ahead(MAX_SCANNED_BYTES));
+}
+
+async fn find_prefix_key(
+    router: &Router,
+    route: &Route,
+    body: &ClientBody,
+) -> Result<Option<AffinityKey>, ErrorCode> {
+    let start = read_start(body, MAX_PREFIX_SCANNED_BYTES).await?;
+    let prefixes = router.prefixes.of(route.first_stage);
+    let replicas = route.replicas.get(usize::from(route.first_stage.stage.0));
+    let replicas = replicas.map_or(1, |&count| count.max(1));
+    body_work::run(start.into(), move |start| prefixes.find_key(start, replicas)).await
+}
+
+async fn read_start(body: &ClientBody, max_bytes: usize) -> Result<Vec<u8>, ErrorCode> {
+    let read = tokio::time::timeout(SCAN_TIMEOUT, body.read_ahead(max_bytes));
     read.await.unwrap_or(Ok(()))?;
-    Ok(find_prompt(&to_standard(&body.copy_start(MAX_SCANNED_BYTES))).map(AffinityKey::of))
+    Ok(body.copy_start(max_bytes))
 }
 
 /// Returns the part of a JSON object that all turns of a conversation share. The end of the object may be missing.

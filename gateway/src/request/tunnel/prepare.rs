@@ -60,7 +60,7 @@ pub(super) async fn prepare(
 
     let mut received = ReceivedRequest::new(id, request, payload);
     if route.affinity().is_some() {
-        let key = affinity::find_key(route, &request.head.headers, &body).await?;
+        let key = affinity::find_key(&shared.router, route, &request.head.headers, &body).await?;
         received.replica = key.into();
     }
     let prepared = Prepared {

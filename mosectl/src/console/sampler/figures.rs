@@ -6,7 +6,7 @@ use crate::report::status::{ReplicaReport, RevisionReport, StageReport};
 type Figure = fn(&[RevisionReport]) -> Option<f64>;
 
 /// The columns of the charts.
-pub(super) const FIGURES: [(&str, Figure); 10] = [
+pub(super) const FIGURES: [(&str, Figure); 11] = [
     ("rate", rate),
     ("error_rate", error_rate),
     (
@@ -14,6 +14,7 @@ pub(super) const FIGURES: [(&str, Figure); 10] = [
         |all| sum(loads(all).map(|load| load.rejections)),
     ),
     ("token_rate", |all| sum(loads(all).map(|load| load.output_tokens))),
+    ("cached_percent", cached_percent),
     ("p50_ms", |all| percentile(all, |load| load.p50_ms)),
     ("p99_ms", p99_ms),
     ("queue", |all| {
@@ -42,6 +43,12 @@ pub(crate) fn client_error_rate(revisions: &[RevisionReport]) -> Option<f64> {
 
 pub(crate) fn p99_ms(revisions: &[RevisionReport]) -> Option<f64> {
     percentile(revisions, |load| load.p99_ms)
+}
+
+fn cached_percent(revisions: &[RevisionReport]) -> Option<f64> {
+    let input = sum(loads(revisions).map(|load| load.input_tokens))?;
+    let cached = sum(loads(revisions).map(|load| load.cached_tokens))?;
+    (input > 0.0).then(|| (100.0 * cached / input).min(100.0))
 }
 
 /// Returns the value of the slowest revision, because percentiles cannot be added.

@@ -1,7 +1,9 @@
 //! The load of the last seconds in the status. Scripts parse this as JSON, so do not remove or rename fields.
 
 use mosec_api::proto;
-use mosec_client_tools::advice::{Place, Stage, StageLoad, Withheld, advise, explain_idle};
+use mosec_client_tools::advice::{
+    Advice, Place, Stage, StageLoad, Withheld, advise, advise_on_cache, explain_idle,
+};
 use mosec_types::recent::{ResponseRates, StageWork};
 use mosec_types::{PipelineSpec, StageSpec};
 use serde::Serialize;
@@ -21,6 +23,8 @@ pub(crate) struct RevisionLoad {
     pub(crate) rejections: f64,
     pub(crate) input_tokens: f64,
     pub(crate) output_tokens: f64,
+    /// The part of `input_tokens` that engines have found in their caches.
+    pub(crate) cached_tokens: f64,
     /// Latency of successful requests, or of the first part of a stream.
     pub(crate) p50_ms: Option<f64>,
     pub(crate) p99_ms: Option<f64>,
@@ -65,6 +69,7 @@ impl From<&proto::RevisionLoad> for RevisionLoad {
             rejections: rounded(rates.rejections),
             input_tokens: rounded(rates.input_tokens),
             output_tokens: rounded(rates.output_tokens),
+            cached_tokens: rounded(rates.cached_tokens),
             p50_ms: load.p50_seconds.map(|time| rounded(time * 1000.0)),
             p99_ms: load.p99_seconds.map(|time| rounded(time * 1000.0)),
         }
@@ -116,15 +121,17 @@ impl RevisionReport {
         // Replicas that a sender cannot reach are idle with any settings.
         let for_idle = || explain_idle(&stages, &withheld).filter(|_| self.unreachable.is_empty());
         let pipeline = &self.name;
-        self.advice = advise(
+        let for_limit = advise(
             &stages,
             Place::Cluster {
                 pipeline,
                 has_rollout,
             },
         )
-        .or_else(for_idle)
-        .filter(|_| self.weight > 0);
+        .or_else(for_idle);
+        let for_cache = advise_on_cache(&spec.routes, &stages, &responses);
+        let all = for_limit.into_iter().chain(for_cache);
+        self.advice = all.reduce(Advice::followed_by).filter(|_| self.weight > 0);
     }
 
     fn has_idle_replicas(&self) -> bool {

@@ -17,7 +17,7 @@ from mosec._options.settings import Labels, Spread
 from mosec._options.stage import Env, require, require_number
 
 _PLACEHOLDERS = ("{socket}", "{port}")
-_AFFINITY = re.compile(r"prompt|(header|cookie):[\w!#$%&'*+.^`|~-]{1,256}", re.ASCII | re.IGNORECASE)
+_AFFINITY = re.compile(r"prefix|prompt|(header|cookie):[\w!#$%&'*+.^`|~-]{1,256}", re.ASCII | re.IGNORECASE)
 _DELIVERIES = ("retry", "at_most_once")
 # Used for the names of stages.
 _engine_numbers = itertools.count(1)
@@ -98,7 +98,7 @@ class Engine:
         require(is_path, f"health must be a path that starts with '/' but you give {health!r}")
         require(
             affinity is None or (isinstance(affinity, str) and bool(_AFFINITY.fullmatch(affinity))),
-            f"affinity must be 'prompt', 'header:NAME' or 'cookie:NAME' but you give {affinity!r}",
+            f"affinity must be 'prefix', 'prompt', 'header:NAME' or 'cookie:NAME' but you give {affinity!r}",
         )
         if isinstance(self.delivery, str):
             with contextlib.suppress(ValueError):

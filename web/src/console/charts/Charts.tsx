@@ -6,7 +6,7 @@ import type { Samples } from "../data/summaries";
 import { Loaded } from "../widgets/Loaded";
 import { Chart } from "./Chart";
 import type { ChartSpec } from "./options";
-import { TOKENS } from "./specs";
+import { CACHE, TOKENS } from "./specs";
 
 const PERIODS = [5, 15, 60];
 
@@ -35,7 +35,8 @@ function Grid({ specs, samples, minutes }: { specs: ChartSpec[]; samples: Sample
   const newest = samples.at.at(-1);
   if (newest === undefined) return <Empty title="No samples yet">The charts begin in a few seconds.</Empty>;
   const first = samples.at.findIndex((at) => at >= newest - minutes * 60);
-  const shown = samples.token_rate.some(Boolean) ? specs.toSpliced(1, 0, TOKENS) : specs;
+  const forModels = [TOKENS, CACHE].filter(({ lines }) => lines.some(({ metric }) => samples[metric].some(Boolean)));
+  const shown = specs.toSpliced(1, 0, ...forModels);
   return (
     <div key={theme} className={shown.length % 3 ? "grid dense" : "grid"}>
       {shown.map((spec) => (

@@ -44,5 +44,10 @@ export const TOKENS: ChartSpec = {
   format: rate,
   lines: [{ metric: "token_rate", label: "generated", color: "batch" }],
 };
+export const CACHE: ChartSpec = {
+  title: "Prompt cache",
+  format: percent,
+  lines: [{ metric: "cached_percent", label: "cached input tokens", color: "worker" }],
+};
 export const CLUSTER_CHARTS = [REQUESTS, QUEUE, REPLICAS];
 export const PIPELINE_CHARTS = [REQUESTS, LATENCY, QUEUE, REPLICAS, CPU, MEMORY];

@@ -72,6 +72,7 @@ export type Metric =
   | "error_rate"
   | "rejection_rate"
   | "token_rate"
+  | "cached_percent"
   | "p50_ms"
   | "p99_ms"
   | "queue"

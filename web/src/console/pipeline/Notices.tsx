@@ -42,7 +42,11 @@ export function Notices({ pipeline: { name, revisions, problems, row } }: { pipe
       ))}
       {current.flatMap((revision) =>
         allAdvice(revision.advice).map((advice) => (
-          <AdviceNotice key={`${revision.revision} ${advice.stage}`} revision={revision} advice={advice} />
+          <AdviceNotice
+            key={`${revision.revision} ${advice.stage} ${advice.setting}`}
+            revision={revision}
+            advice={advice}
+          />
         )),
       )}
     </>

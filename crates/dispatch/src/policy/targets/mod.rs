@@ -18,6 +18,7 @@ use self::rooms::{Demands, KnownRoom};
 use crate::policy::affinity::{self, Candidate};
 use crate::policy::batch::Availability;
 use crate::policy::credit::{INVITATION, Load, STARTING};
+use crate::policy::key_balance::KeyBalance;
 
 /// Identifies a target. Unique within the process, also among targets that no longer exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -65,6 +66,7 @@ pub(crate) struct Targets<T> {
     paused: VecDeque<(Instant, TargetId)>,
     total: Load,
     demands: Demands,
+    key_balance: KeyBalance,
     batch_size: usize,
 }
 
@@ -167,6 +169,7 @@ impl<T> Targets<T> {
             paused: VecDeque::new(),
             total: Load::default(),
             demands: Demands::default(),
+            key_balance: KeyBalance::default(),
             batch_size,
         }
     }
@@ -337,7 +340,25 @@ impl<T: Clone> Targets<T> {
 
     /// Picks the target for an affinity key. Returns `None` if the request would have to wait at each of them.
     pub(crate) fn pick_by_affinity(&self, key: AffinityKey, name_of: fn(&T) -> &str) -> Option<TargetId> {
-        let candidates = self.entries.iter().map(|(&id, entry)| {
+        affinity::pick(key, Self::candidates(&self.entries, name_of))
+    }
+
+    /// Same as [`Self::pick_by_affinity`], but gives each target a similar number of keys.
+    pub(crate) fn pick_by_prefix(
+        &mut self,
+        key: AffinityKey,
+        name_of: fn(&T) -> &str,
+        now: Instant,
+    ) -> Option<TargetId> {
+        self.key_balance
+            .pick(key, Self::candidates(&self.entries, name_of), now)
+    }
+
+    fn candidates(
+        entries: &FxHashMap<TargetId, TargetEntry<T>>,
+        name_of: fn(&T) -> &str,
+    ) -> impl Iterator<Item = (TargetId, Candidate<&str>)> + Clone {
+        entries.iter().map(move |(&id, entry)| {
             let load = entry.load();
             let candidate = Candidate {
                 name: name_of(&entry.target),
@@ -350,8 +371,7 @@ impl<T: Clone> Targets<T> {
                 }),
             };
             (id, candidate)
-        });
-        affinity::pick(key, candidates)
+        })
     }
 
     /// Returns the targets for which requests may wait, with their batches.
