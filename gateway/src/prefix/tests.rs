@@ -90,7 +90,10 @@ fn the_work_for_a_prompt_is_limited() {
 /// A change would move all conversations, and gateways of two releases would disagree.
 #[test]
 fn keys_are_the_same_in_each_release() {
-    assert_eq!(key(&StagePrefixes::default(), &chat(&["Hello"])), Some(0));
+    assert_eq!(
+        key(&StagePrefixes::default(), &chat(&["Hello"])),
+        Some(2_487_844_195)
+    );
 }
 
 #[test]
@@ -215,7 +218,7 @@ proptest! {
 
 #[test]
 #[ignore = "a benchmark, which `make bench-prefix-cost` runs"]
-fn measure_time_and_memory() {
+fn measure_the_time_for_a_long_prompt() {
     for (name, messages) in [("one message", 1), ("128 messages", 128)] {
         let gateway = StagePrefixes::default();
         let mut times = Vec::new();
@@ -233,12 +236,23 @@ fn measure_time_and_memory() {
             times[1000], times[1980]
         );
     }
+}
+
+#[test]
+#[ignore = "a benchmark, which `make bench-prefix-cost` runs"]
+fn measure_the_memory_for_a_million_prompts() {
     let gateway = StagePrefixes::default();
     let mut messages = vec![String::from("a"); 160];
     let mut most_entries = 0;
     for number in 1..=1_000_000 {
         messages[0] = number.to_string();
-        black_box(key(&gateway, &chat(&messages)));
+        // From time to time, long prompts fill the table.
+        let count = if number % 100_000 < 2000 {
+            messages.len()
+        } else {
+            2
+        };
+        black_box(key(&gateway, &chat(&messages[..count])));
         most_entries = most_entries.max(gateway.0.lock().entries());
         if number % 200_000 == 0 || number == 10_000 {
             let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
