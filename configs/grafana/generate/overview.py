@@ -17,6 +17,7 @@ from parts import (
     quantile,
     quantiles,
     rate,
+    ratio,
     stat,
     state_column,
     table,
@@ -289,18 +290,35 @@ TOKENS = [
         "Input and output tokens per second on the routes with models of all pipelines.",
         "count:tokens/s",
         Query(rate("mosec_gateway_tokens_total", "model, kind", ""), "{{model}} {{kind}}"),
+        width=6,
     ),
     graph(
         "Tokens by key",
         "Input and output tokens per second of each API key. Lines without a name are for requests without a key.",
         "count:tokens/s",
         Query(rate("mosec_gateway_tokens_total", "key, kind", ""), "{{key}} {{kind}}"),
+        width=6,
+    ),
+    graph(
+        "Cached input tokens",
+        "Share of the input tokens of each model that its engines have found in their caches, if they report it.",
+        "percentunit",
+        Query(
+            ratio(
+                rate("mosec_gateway_cached_tokens_total", "model", ""),
+                rate("mosec_gateway_tokens_total", "model", '{kind="input"}'),
+            ),
+            "{{model}}",
+        ),
+        maximum=1,
+        width=6,
     ),
     graph(
         "Responses without usage",
         "Responses per second whose tokens are not counted, such as streams without include_usage.",
         "reqps",
         Query(rate("mosec_gateway_usage_missing_total", "model", ""), "{{model}}"),
+        width=6,
     ),
 ]
 

@@ -18,7 +18,7 @@ from prometheus import PrometheusClient, Series
 # Patterns of queries that may have no data, with the reason.
 MAY_BE_EMPTY = {
     r"_(pipeline_activity|stage_(needed|wanted)_replicas|held_requests|start_wait_seconds)": "no pipeline scales",
-    r"mosec_gateway_(tokens|usage_missing)_total": "only routes with models count tokens",
+    r"mosec_gateway_(cached_tokens|tokens|usage_missing)_total": "only routes with models count tokens",
     r"mosec_gateway_(oldest_)?job|_pipeline_jobs_": "no route has jobs",
     r"mosec_gateway_webhooks": "no job has a webhook",
     r"mosec_agent_call": "no stage calls another",

@@ -86,7 +86,8 @@ class Chat(Recorded):
                 yield {"choices": [{"delta": {"content": "word"}}]}
                 await asyncio.sleep(1.2)
             if "stream_options" in request:
-                yield {"choices": [], "usage": {"prompt_tokens": 40, "completion_tokens": 5}}
+                details = {"prompt_tokens_details": {"cached_tokens": 30}}
+                yield {"choices": [], "usage": {"prompt_tokens": 40, "completion_tokens": 5, **details}}
 
 
 class Held(Recorded):

@@ -23,7 +23,8 @@ class Chat(Worker):
         for word in await self.split({"text": "hello"}):
             yield {"choices": [{"delta": {"content": word}}]}
         if "stream_options" in request:
-            yield {"choices": [], "usage": {"prompt_tokens": 2, "completion_tokens": 1}}
+            details = {"prompt_tokens_details": {"cached_tokens": 1}}
+            yield {"choices": [], "usage": {"prompt_tokens": 2, "completion_tokens": 1, **details}}
 
 
 class Echo(Worker):

@@ -183,6 +183,7 @@ def overview(period: Period) -> dict[str, Values]:
             },
             "Tokens by model": {f"chat {kind}": value for kind, value in tokens.items()},
             "Tokens by key": {f"shop {kind}": value for kind, value in tokens.items()},
+            "Cached input tokens": {"chat": Near(30 / 40)},
             "Responses without usage": {"chat": period.rate([it for it in period.of("chat") if it not in with_usage])},
             # Prometheus has one connection to the first gateway.
             "Connections": {"gateway-1": Near(period.records.connections + 1), "gateway-2": Near(2)},
