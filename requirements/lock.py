@@ -38,6 +38,7 @@ PYTHON_LOCKS = [
     ("clients.in", "clients.txt", TESTED_VERSIONS),
     ("autoscaling.in", "autoscaling.txt", TESTED_VERSIONS),
     ("jobs.in", "jobs.txt", ()),
+    ("prefixes.in", "prefixes.txt", TESTED_VERSIONS),
     ("recipes.in", "recipes.txt", ()),
     ("cog.in", "cog.txt", ()),
     ("kserve.in", "kserve.txt", ()),

@@ -22,6 +22,7 @@ check-python: $(VENV)/.test ## run Ruff and mypy
 	MYPYPATH=python-worker/python:tests/support:bench/inference $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/overload/*.py bench/overload/service/*.py
 	MYPYPATH=python-worker/python:tests/support:bench/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/hosts/*.py
 	MYPYPATH=python-worker/python:tests/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/affinity/*.py
+	MYPYPATH=python-worker/python:tests/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/support/offline.py bench/prefixes/*.py bench/prefixes/service/*.py
 	MYPYPATH=python-worker/python:tests/support:tests/environments:bench/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/inference/in_container.py
 	MYPYPATH=python-worker/python:tests/support:bench:bench/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/fleet/*.py bench/fleet/service/*.py
 	MYPYPATH=python-worker/python:tests/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/sockets/*.py bench/sockets/service/*.py
