@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from counting_model import CountingModel
 from kit import Cluster, Load, fetch, read_metric, wait_until
+from kit.console import LINK, ConsoleApi
 from support import APP, PIPELINE, Stream, deploy, llama_stage
 
 ENGINE = {"name": "llm", "engine": "python usage_engine.py {port}", "spread": {"by": "node"}}
@@ -148,3 +149,15 @@ def test_the_status_suggests_the_setting_until_it_is_used(shared_cluster: Cluste
             revision = wait_until(revision_with_load, "the status has the load")
         assert revision["load"]["cached_tokens"] / revision["load"]["input_tokens"] == pytest.approx(0.3, abs=0.05)
         assert (revision["advice"] or {}).get("value") == suggested
+
+
+def test_the_console_has_the_share_of_cached_tokens(shared_cluster: Cluster) -> None:
+    deploy_model(shared_cluster, ENGINE)
+    process = shared_cluster.start_mosectl("console")
+    process.wait_until(lambda: LINK.search(process.output), "the link of the console")
+    console = ConsoleApi(process.output)
+    with Load(lambda: post(shared_cluster.url, chat("Be brief.", "Why?"))):
+        wait_until(
+            lambda: pytest.approx(30, abs=3) in console.call(f"pipelines/{PIPELINE}/samples")["cached_percent"],
+            "the chart shows 30 %",
+        )

@@ -1,4 +1,4 @@
-//! One hour of samples for the charts, which takes up to 50 kB for each pipeline. Pure. Times are Unix seconds.
+//! One hour of samples for the charts, which takes up to 60 kB for each pipeline. Pure. Times are Unix seconds.
 
 use std::collections::{BTreeMap, VecDeque};
 
