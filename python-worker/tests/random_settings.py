@@ -39,6 +39,7 @@ OF_STAGES = {
     "target_load": ["70%", "12.5%"],
     "max_concurrency": [2, 256],
     "private_directory": FLAGS,
+    "fair_keys": FLAGS,
     **dict.fromkeys(["replicas", "attempts", "max_requests"], (1, 2, 3)),
     **dict.fromkeys(["memory", "gpu_memory", "max_memory"], SIZES),
     **dict.fromkeys(["timeout", "start_timeout"], TIMES),

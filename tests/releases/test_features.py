@@ -279,6 +279,29 @@ def test_an_old_gateway_does_not_accept_a_limited_key(cluster: MixedCluster):
     assert error.value.code == "key_scope"
 
 
+@pytest.mark.parametrize("cluster", [["6b7baf6d"]], indirect=True)
+def test_a_gateway_of_0_4_ignores_neither_tokens_nor_fair_keys(cluster: MixedCluster):
+    cluster.launch("member-1", "node-1", "gateway-1")
+    cluster.wait_for_members()
+    cluster.wait_for_format(6)
+    limited = cluster.mosectl("key", "create", "--name=limited", "--tokens=9/min")
+    unlimited = cluster.mosectl("key", "create", "--name=unlimited")
+    cluster.mosectl(*DEPLOY, "--keys=required")
+
+    def status(key: str) -> int:
+        return fetch(f"{cluster.url}/inference", b"{}", {"authorization": f"Bearer {key}"}).status
+
+    cluster.wait("the route", lambda: status(limited) == 200)
+    cluster.launch("gateway-1", programs=cluster.old)
+    cluster.wait_for_outdated("gateway-1")
+    cluster.wait("the route", lambda: status(unlimited) == 200)
+    assert status(limited) == 401
+    refusal = cluster.refusal("key", "create", "--name=later", "--tokens=9/min")
+    assert "the key has a limit in tokens, which the build of gateway gateway-1" in refusal
+    cluster.write(DEPLOY[1], SERVICE.replace('name="model"', 'name="model", fair_keys=True'))
+    assert "uses `fair_keys`, which the build of gateway gateway-1" in cluster.refusal(*DEPLOY, "--keys=required")
+
+
 @pytest.mark.parametrize("cluster", [["92b1b640"]], indirect=True)
 def test_executable_weights_wait_for_the_last_process_of_0_3(cluster: MixedCluster):
     cluster.members = range(1, 4)

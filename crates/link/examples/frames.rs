@@ -105,6 +105,7 @@ pub(crate) fn samples() -> Vec<Frame> {
                 last_batch: 0x9192_9394_9596_9798,
                 lanes: 0x8586_8788,
                 group: std::num::NonZeroU32::new(0xc1c2_c3c4),
+                fewest_open: Some(0xd1d2_d3d4),
                 waited: Duration::from_micros(0xa1a2_a3a4_a5a6),
                 caller: Some(StageIndex(0xb1b2)),
                 has_only_jobs: true,

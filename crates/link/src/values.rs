@@ -188,6 +188,8 @@ pub struct Demand {
     pub lanes: u32,
     /// A hash of these keys and callers. Upstreams with the same one divide their turns by the lengths of their queues.
     pub group: Option<NonZeroU32>,
+    /// With `fair_keys`, the fewest open requests that one of the waiting keys has at this upstream. Below `u32::MAX`.
+    pub fewest_open: Option<u32>,
     /// Time for which the oldest request has waited.
     pub waited: Duration,
     /// The stage that has made this request, if it is a call. Upstreams with different callers take turns.

@@ -271,6 +271,18 @@ features! {
         format: 6,
         is_needed_by: |spec| engines(spec).any(|engine| engine.image.is_some()),
     },
+    /// [`StageSpec::fair_keys`].
+    FairKeys = Declaration {
+        name: "fair_keys",
+        format: 6,
+        is_needed_by: |spec| spec.stages.iter().any(|stage| stage.fair_keys),
+    },
+    /// [`ApiKey::tokens`]. No pipeline needs it.
+    KeyTokens = Declaration {
+        name: "keys with tokens",
+        format: 6,
+        is_needed_by: |_| false,
+    },
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.
@@ -335,6 +347,7 @@ impl Feature {
         scopes
             .into_iter()
             .chain(key.jobs_of.map(|_| Self::KeySuccessors))
+            .chain(key.tokens.map(|_| Self::KeyTokens))
             .collect()
     }
 
@@ -406,6 +419,10 @@ impl fmt::Display for Unsupported {
             Feature::KeyScopes => write!(
                 f,
                 "the key is limited to some pipelines, which the build of {processes} does not support: upgrade first"
+            ),
+            Feature::KeyTokens => write!(
+                f,
+                "the key has a limit in tokens, which the build of {processes} does not support: upgrade first"
             ),
             _ => write!(
                 f,

@@ -67,6 +67,9 @@ pub struct ApiKey {
     /// Hash of an earlier key whose jobs, files and batches this key shares. That key need not exist anymore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub jobs_of: Option<KeyHash>,
+    /// Maximum rate of the tokens in prompts and answers. If `None`, it is not limited.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tokens: Option<Rate>,
 }
 
 impl ApiKey {
@@ -80,6 +83,7 @@ impl ApiKey {
             expires_at_unix_ms: None,
             pipelines: None,
             jobs_of: None,
+            tokens: None,
         }
     }
 
@@ -89,7 +93,7 @@ impl ApiKey {
     }
 
     pub fn has_limits(&self) -> bool {
-        self.rate.is_some() || self.parallel.is_some()
+        self.rate.is_some() || self.parallel.is_some() || self.tokens.is_some()
     }
 
     pub fn is_expired(&self, now_unix_ms: u64) -> bool {
@@ -104,6 +108,7 @@ impl fmt::Display for ApiKey {
         let settings = [
             self.rate.map(|rate| format!("rate: {rate}")),
             self.parallel.map(|parallel| format!("parallel: {parallel}")),
+            self.tokens.map(|tokens| format!("tokens: {tokens}")),
             self.pipelines.as_ref().map(|scope| format!("pipelines: {scope}")),
             self.jobs_of.map(|_| "with the jobs of another key".into()),
         ];
@@ -138,7 +143,7 @@ impl From<KeyHash> for String {
     }
 }
 
-/// Number of requests in a period, written as `10/s`, `600/min` or `1000/h`.
+/// Number of requests or tokens in a period, written as `10/s`, `600/min` or `1000/h`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Rate {
@@ -155,6 +160,22 @@ enum Period {
 }
 
 impl Rate {
+    /// Parses a limit in tokens.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error for anything but a rate, such as a budget for a month.
+    pub fn parse_tokens(text: &str) -> Result<Self, String> {
+        text.parse().map_err(|_| {
+            let found: String = text.chars().take(20).collect();
+            format!(
+                "expected 1 to {} tokens in a second, a minute or an hour, such as 200000/min, found {found:?}: \
+                 gateways store no usage, so there are no budgets in money or for longer periods",
+                u32::MAX
+            )
+        })
+    }
+
     pub fn requests(self) -> NonZeroU32 {
         self.requests
     }
@@ -236,6 +257,15 @@ mod tests {
         for text in ["", "10", "0/s", "-1/s", "0.5/s", "10/d", "/s", "4294967296/s"] {
             let error = text.parse::<Rate>().unwrap_err();
             assert!(error.ends_with(&format!("found {text:?}")), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_limit_in_tokens_is_a_rate_and_no_budget() {
+        assert_eq!(Rate::parse_tokens("200000/minute"), "200000/min".parse());
+        for text in ["200000", "0/min", "9000000/month", "9000000/d", "$50/h"] {
+            let error = Rate::parse_tokens(text).unwrap_err();
+            assert!(error.contains(&format!("200000/min, found {text:?}")), "{error}");
         }
     }
 

@@ -35,6 +35,7 @@ pub(super) async fn handle(shared: &Arc<Shared>, request: &mut Inbound) -> HttpR
     // Admission may remove these headers.
     let owner = JobClient::of(shared, &request.head.headers).owner();
     let accepted = ContentCoding::preferred(&request.head.headers);
+    request.prefers_job = true;
     let reply = match request::admit(shared, request).await {
         Ok(admitted) if admitted.route.jobs.is_none() => request::run(shared, admitted, request).await,
         Ok(Admitted { route, id }) => match receive(shared, &route, owner, request).await {

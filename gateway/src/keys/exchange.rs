@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use mosec_api::ControlClient;
 use mosec_types::KeyName;
-use mosec_types::key_use::{KeyShares, KeyUses};
+use mosec_types::key_use::{BucketName, KeyShares, KeyUses};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::limit::{ExceededKeyLimit, KeyAdmission};
-use super::{KeyState, Keys, KnownKey};
+use super::{Bucket, Keys, KnownKey};
 
 /// Delay of a report ahead of its interval, for each gateway of the cluster. The leader thus gets at most 200 per second.
 const REPORT_DELAY: Duration = Duration::from_millis(5);
@@ -30,12 +30,12 @@ impl ReportExchange {
 }
 
 /// Counts a request as waiting until it is dropped.
-struct WaitingGuard<'a>(&'a KeyState);
+struct WaitingGuard<'a>(Bucket<'a>);
 
 impl<'a> WaitingGuard<'a> {
-    fn new(state: &'a KeyState) -> Self {
-        state.usage.lock().waiting += 1;
-        Self(state)
+    fn new(bucket: Bucket<'a>) -> Self {
+        bucket.usage.lock().waiting += 1;
+        Self(bucket)
     }
 }
 
@@ -46,12 +46,20 @@ impl Drop for WaitingGuard<'_> {
 }
 
 impl Keys {
+    /// Starts or rejects a request. It may wait a moment for the unused shares of other gateways.
+    pub(super) async fn admit(&self, bucket: Bucket<'_>) -> Result<(), ExceededKeyLimit> {
+        match self.try_admit(bucket, None) {
+            KeyAdmission::Decided(started) => started,
+            KeyAdmission::Waits { .. } => Box::pin(self.wait_for_share(bucket)).await,
+        }
+    }
+
     /// Makes one attempt to start a request. `arrived`: when it has begun to wait.
-    pub(super) fn admit(&self, known: &KnownKey, arrived: Option<Duration>) -> KeyAdmission {
+    fn try_admit(&self, bucket: Bucket<'_>, arrived: Option<Duration>) -> KeyAdmission {
         // The clock is read after locking, so that the times of a key never decrease.
-        let mut usage = known.state.usage.lock();
+        let mut usage = bucket.usage.lock();
         let now = self.started.elapsed();
-        let admission = usage.admit(&known.share, arrived.unwrap_or(now), now);
+        let admission = usage.admit(bucket.share, arrived.unwrap_or(now), now);
         if usage.is_short(now) {
             self.exchange.request_report();
         }
@@ -59,12 +67,12 @@ impl Keys {
     }
 
     /// Starts a request as soon as the share of this gateway allows it, or rejects it if no larger share comes.
-    pub(super) async fn wait_for_share(&self, known: &KnownKey) -> Result<(), ExceededKeyLimit> {
+    async fn wait_for_share(&self, bucket: Bucket<'_>) -> Result<(), ExceededKeyLimit> {
         let arrived = self.started.elapsed();
-        let _waiting = WaitingGuard::new(&known.state);
+        let _waiting = WaitingGuard::new(bucket);
         let mut responses = self.exchange.responses.subscribe();
         loop {
-            match self.admit(known, Some(arrived)) {
+            match self.try_admit(bucket, Some(arrived)) {
                 KeyAdmission::Decided(started) => return started,
                 // The next attempt follows in both cases.
                 KeyAdmission::Waits { until } => {
@@ -85,12 +93,16 @@ impl Keys {
         let mut uses = KeyUses::new();
         let mut waiting = Vec::new();
         for known in self.table.load().entries.values() {
-            let mut usage = known.state.usage.lock();
-            let now = self.started.elapsed();
-            if let Some(key_use) = usage.sample(&known.share, now) {
-                uses.push((known.key.name.clone(), key_use));
+            let mut is_short = false;
+            for bucket in known.buckets() {
+                let mut usage = bucket.usage.lock();
+                let now = self.started.elapsed();
+                if let Some(key_use) = usage.sample(bucket.share, now) {
+                    uses.push((name_of(known, bucket), key_use));
+                }
+                is_short |= usage.is_short(now);
             }
-            if usage.is_short(now) {
+            if is_short {
                 waiting.push(known.key.name.clone());
             }
         }
@@ -102,10 +114,13 @@ impl Keys {
         let shares: HashMap<_, _> = shares.into_iter().collect();
         let reported_at = reported_at.saturating_duration_since(self.started);
         for known in self.table.load().entries.values() {
-            if let Some(&granted) = shares.get(&known.key.name) {
-                let mut usage = known.state.usage.lock();
+            for bucket in known.buckets() {
+                let Some(&granted) = shares.get(&name_of(known, bucket)) else {
+                    continue;
+                };
+                let mut usage = bucket.usage.lock();
                 let now = self.started.elapsed();
-                usage.set_grants(&known.share, granted, reported_at, now);
+                usage.set_grants(bucket.share, granted, reported_at, now);
                 if usage.is_short(now) {
                     self.exchange.request_report();
                 }
@@ -132,7 +147,9 @@ impl Keys {
         names.sort_unstable();
         for known in self.table.load().entries.values() {
             if names.binary_search(&known.key.name).is_ok() {
-                known.state.usage.lock().forget_earlier_needs();
+                for bucket in known.buckets() {
+                    bucket.usage.lock().forget_earlier_needs();
+                }
             }
         }
         self.exchange.request_report();
@@ -140,5 +157,12 @@ impl Keys {
 
     fn gateway_count(&self) -> u32 {
         self.table.load().source.gateways
+    }
+}
+
+fn name_of(known: &KnownKey, bucket: Bucket<'_>) -> BucketName {
+    BucketName {
+        key: known.key.name.clone(),
+        counts_tokens: bucket.share.counts_tokens,
     }
 }

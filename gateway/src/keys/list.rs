@@ -3,7 +3,7 @@
 use mosec_tls::hash_api_key;
 use mosec_types::key::MAX_KEYS;
 use mosec_types::units::parse_number;
-use mosec_types::{ApiKey, KeyHash, KeyName};
+use mosec_types::{ApiKey, KeyHash, KeyName, Rate};
 
 /// Minimum length of a key. Attempts are not limited, so a short key could be guessed.
 const MIN_KEY_BYTES: usize = 16;
@@ -21,7 +21,7 @@ pub enum KeyListError {
     },
 }
 
-/// Parses entries of the form `KEY [name=NAME] [rate=RATE] [parallel=N] [jobs_of=KEY]`, separated by commas or line breaks.
+/// Parses entries of the form `KEY [name=NAME] [rate=RATE] [parallel=N] [tokens=RATE] [jobs_of=KEY]`, separated by commas or line breaks.
 /// `sha256:HASH` may replace `KEY`. `#` starts a comment, at the start of a line or after an entry.
 ///
 /// # Errors
@@ -94,6 +94,7 @@ fn parse_entry(entry: &str, number: usize) -> Result<ApiKey, String> {
                 let invalid = |_| format!("expected a number above zero for parallel, found {count:?}");
                 key.parallel = Some(parse_number(count).map_err(invalid)?);
             }
+            Some(("tokens", rate)) => key.tokens = Some(Rate::parse_tokens(rate)?),
             Some(("jobs_of", old)) => {
                 key.jobs_of = Some(parse_hash(
                     old,
@@ -102,7 +103,7 @@ fn parse_entry(entry: &str, number: usize) -> Result<ApiKey, String> {
             }
             _ => {
                 return Err(
-                    "expected only name=NAME, rate=RATE, parallel=N and jobs_of=KEY after the key".into(),
+                    "expected only name=NAME, rate=RATE, parallel=N, tokens=RATE and jobs_of=KEY after the key".into(),
                 );
             }
         }
@@ -122,13 +123,18 @@ mod tests {
 
     #[test]
     fn keys_have_optional_names_and_limits() {
-        let text =
-            format!("# a, b\n\n{SECRET} name=app rate=10/s parallel=2\r\n{SECRET}==, sha256:{HASH_OF_ABC}\n");
+        let text = format!(
+            "# a, b\n\n{SECRET} name=app rate=10/s parallel=2 tokens=900/min\r\n{SECRET}==, sha256:{HASH_OF_ABC}\n"
+        );
         let keys = parse_key_list(&text).unwrap();
         let described: Vec<_> = keys.iter().map(ToString::to_string).collect();
         assert_eq!(
             described,
-            ["key app (rate: 10/s, parallel: 2)", "key key-2", "key key-3"]
+            [
+                "key app (rate: 10/s, parallel: 2, tokens: 900/min)",
+                "key key-2",
+                "key key-3"
+            ]
         );
         assert_eq!(keys[0].hash, hash_api_key(SECRET.as_bytes()));
         assert_eq!(keys[2].hash, hash_api_key(b"abc"));
@@ -165,6 +171,10 @@ mod tests {
             ),
             ("KEY rate=10", "key 1 in line 1: expected a rate above zero"),
             ("KEY parallel=0", "key 1 in line 1: expected a number above zero"),
+            (
+                "KEY tokens=9/month",
+                "key 1 in line 1: expected 1 to 4294967295 tokens",
+            ),
             ("sha256:KEY", "key 1 in line 1: expected a SHA-256 hash"),
         ] {
             let error = parse_key_list(&text.replace("KEY", SECRET))
@@ -176,7 +186,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_causes_a_panic_or_an_empty_list(text in "(\\PC|\n| name=| rate=| parallel=|sha256:|[a-f]{16}){0,20}") {
+        fn no_text_causes_a_panic_or_an_empty_list(text in "(\\PC|\n| name=| rate=| parallel=| tokens=|sha256:|[a-f]{16}){0,20}") {
             prop_assert_ne!(parse_key_list(&text), Ok(Vec::new()));
         }
     }

@@ -7,6 +7,7 @@ mod list;
 mod share;
 mod shortage;
 mod subprotocol;
+mod tokens;
 
 use std::collections::HashMap;
 use std::num::NonZeroU32;
@@ -24,14 +25,17 @@ use prometheus::{IntCounter, IntGauge};
 use tokio::time::Instant;
 
 use self::exchange::ReportExchange;
-use self::limit::{ExceededKeyLimit, KeyAdmission, LocalKeyUse};
+use self::limit::{ExceededKeyLimit, LocalKeyUse};
 pub use self::list::{KeyListError, parse_key_list};
 use self::share::Share;
+pub(crate) use self::tokens::TokenCharge;
 use crate::access_log;
 
 /// Name of the error for a key that is limited to other pipelines. It is not an [`ErrorCode`], because no process sends
 /// it to another.
 const KEY_SCOPE: &str = "key_scope";
+/// The same for a key that has used its tokens.
+const KEY_TOKEN_LIMIT: &str = "key_token_limit";
 
 /// Headers with the keys of OpenAI's and Cohere's clients, of Anthropic's, and of Azure's.
 pub(crate) static KEY_HEADERS: [HeaderName; 3] = [
@@ -108,7 +112,15 @@ impl Table {
 pub(crate) struct KnownKey {
     key: ApiKey,
     share: Share,
+    token_share: Option<Share>,
     state: Arc<KeyState>,
+}
+
+/// Limits of a key, and their use at this gateway.
+#[derive(Clone, Copy)]
+struct Bucket<'a> {
+    share: &'a Share,
+    usage: &'a Mutex<LocalKeyUse>,
 }
 
 impl KnownKey {
@@ -118,6 +130,28 @@ impl KnownKey {
 
     pub(crate) fn job_owner(&self) -> KeyHash {
         self.key.job_owner()
+    }
+
+    pub(crate) fn has_token_limit(&self) -> bool {
+        self.token_share.is_some()
+    }
+
+    fn request_bucket(&self) -> Bucket<'_> {
+        Bucket {
+            share: &self.share,
+            usage: &self.state.usage,
+        }
+    }
+
+    fn token_bucket(&self) -> Option<Bucket<'_>> {
+        Some(Bucket {
+            share: self.token_share.as_ref()?,
+            usage: &self.state.token_usage,
+        })
+    }
+
+    fn buckets(&self) -> impl Iterator<Item = Bucket<'_>> {
+        std::iter::once(self.request_bucket()).chain(self.token_bucket())
     }
 
     /// Returns the owner of the time series that are removed with this key.
@@ -145,11 +179,14 @@ impl KnownKey {
 /// State of a key that is kept when other keys or the number of gateways change.
 struct KeyState {
     usage: Mutex<LocalKeyUse>,
+    token_usage: Mutex<LocalKeyUse>,
     accepted: IntCounter,
     expired: IntCounter,
     outside_scope: IntCounter,
     over_rate: IntCounter,
     over_parallel: IntCounter,
+    /// `None` without a limit in tokens.
+    over_tokens: Option<IntCounter>,
     in_flight: IntGauge,
     /// Dropping this removes the metrics.
     owner: Arc<()>,
@@ -180,6 +217,10 @@ pub(crate) enum Rejection {
     Parallel {
         limit: Option<NonZeroU32>,
     },
+    Tokens {
+        retry_after: Duration,
+        limit: Rate,
+    },
 }
 
 impl Keys {
@@ -190,7 +231,7 @@ impl Keys {
             exchange: ReportExchange::default(),
             requests: registry.counters(
                 "mosec_gateway_key_requests_total",
-                "Requests by the name of their API key. `result` is accepted, expired, key_scope, key_rate_limit or key_parallel_limit.",
+                "Requests by the name of their API key. `result` is accepted, expired, key_scope, key_rate_limit, key_parallel_limit or key_token_limit.",
                 &["key", "result"],
             )?,
             in_flight: registry.gauges(
@@ -216,6 +257,7 @@ impl Keys {
                 KnownKey {
                     key: key.clone(),
                     share: Share::new(key, gateways),
+                    token_share: Share::of_tokens(key, gateways),
                     state: known.map_or_else(|| self.new_state(key), |known| known.state.clone()),
                 }
             };
@@ -243,11 +285,13 @@ impl Keys {
         let counter = |result| self.requests.owned_by(&weak, &[name, result]);
         Arc::new(KeyState {
             usage: Mutex::default(),
+            token_usage: Mutex::default(),
             accepted: counter("accepted"),
             expired: counter("expired"),
             outside_scope: counter(KEY_SCOPE),
             over_rate: counter(ErrorCode::KeyRateLimit.name()),
             over_parallel: counter(ErrorCode::KeyParallelLimit.name()),
+            over_tokens: key.tokens.map(|_| counter(KEY_TOKEN_LIMIT)),
             in_flight: self.in_flight.owned_by(&weak, &[name]),
             owner,
         })
@@ -303,11 +347,7 @@ impl Keys {
     /// Applies the limits of a key to a new request. It may wait a moment for the unused shares of other gateways.
     pub(crate) async fn start(&self, known: &KnownKey) -> Result<KeyPermit, Rejection> {
         let KnownKey { key, state, .. } = known;
-        let started = match self.admit(known, None) {
-            KeyAdmission::Decided(started) => started,
-            KeyAdmission::Waits { .. } => Box::pin(self.wait_for_share(known)).await,
-        };
-        match started {
+        match self.admit(known.request_bucket()).await {
             Ok(()) => {
                 state.accepted.inc();
                 state.in_flight.inc();
@@ -340,6 +380,7 @@ impl Rejection {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Scope => KEY_SCOPE,
+            Self::Tokens { .. } => KEY_TOKEN_LIMIT,
             _ => self.code().name(),
         }
     }
@@ -348,7 +389,7 @@ impl Rejection {
     pub(crate) fn code(self) -> ErrorCode {
         match self {
             Self::Missing | Self::Unknown | Self::Expired | Self::Scope => ErrorCode::InvalidKey,
-            Self::Rate { .. } => ErrorCode::KeyRateLimit,
+            Self::Rate { .. } | Self::Tokens { .. } => ErrorCode::KeyRateLimit,
             Self::Parallel { .. } => ErrorCode::KeyParallelLimit,
         }
     }

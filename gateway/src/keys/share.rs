@@ -12,6 +12,8 @@ pub(super) struct Share {
     pub(super) rate: Option<Rate>,
     pub(super) parallel: Option<NonZeroU32>,
     pub(super) gateways: u32,
+    /// Whether `rate` is the limit in tokens. Each token then counts as one request.
+    pub(super) counts_tokens: bool,
 }
 
 /// Numbers of requests are rounded up, and are at least 1, so that every gateway accepts some.
@@ -21,7 +23,18 @@ impl Share {
             rate: key.rate,
             parallel: key.parallel,
             gateways: gateways.get(),
+            counts_tokens: false,
         }
+    }
+
+    /// Returns `None` if the key has no limit in tokens.
+    pub(super) fn of_tokens(key: &ApiKey, gateways: NonZeroU32) -> Option<Self> {
+        Some(Self {
+            rate: Some(key.tokens?),
+            parallel: None,
+            gateways: gateways.get(),
+            counts_tokens: true,
+        })
     }
 
     /// Returns the part of a limit that a share allows. `None` is the equal share.
@@ -56,7 +69,7 @@ pub(super) fn share_for(requests: u32, limit: NonZeroU32) -> u32 {
 
 /// Returns the time in which a bucket regains one request, on its own clock.
 pub(super) fn interval(rate: Rate) -> Duration {
-    rate.period() / rate.requests().get()
+    (rate.period() / rate.requests().get()).max(Duration::from_nanos(1))
 }
 
 /// Returns the speed of that clock with a granted share.

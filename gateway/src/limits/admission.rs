@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use crate::keys::KeyPermit;
+use crate::keys::{KeyPermit, TokenCharge};
 use crate::on_demand::gate::OpenRequest;
 
 /// Admits requests until the gateway drains.
@@ -37,6 +37,8 @@ pub(crate) struct Permits {
     /// A draining gateway waits for a request that has a place, and still admits it.
     place: Option<TaskTrackerToken>,
     pub(crate) key: Option<KeyPermit>,
+    /// Set for a key with a limit in tokens, until the meter of the response takes it.
+    pub(crate) tokens: Option<Box<TokenCharge>>,
     /// Keeps a pipeline with `idle_timeout` running.
     pub(crate) pipeline: Option<OpenRequest>,
 }

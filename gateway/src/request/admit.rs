@@ -82,7 +82,10 @@ async fn check_key(shared: &Shared, route: &Route, request: &mut Inbound) -> Res
         None => shared.keys.take_from(&mut request.head.headers)?,
     };
     key.check_scope(&route.pipeline.name)?;
-    // The limits have applied to the submission of a job.
+    if key.has_token_limit() {
+        Box::pin(models::reserve_tokens(shared, route, &key, request)).await?;
+    }
+    // The other limits have applied to the submission of a job.
     if request.sender.job.is_none() {
         request.permits.key = Some(shared.keys.start(&key).await?);
     }

@@ -20,6 +20,8 @@ pub(crate) struct Inbound {
     pub(crate) body: RequestBody,
     pub(crate) sender: RequestSender,
     pub(crate) permits: Permits,
+    /// Whether the request is stored instead of run, if its route has jobs.
+    pub(crate) prefers_job: bool,
 }
 
 /// The sender of a request. Unlike the head, a client cannot forge it.
@@ -68,6 +70,7 @@ impl Inbound {
             body,
             sender,
             permits: Permits::default(),
+            prefers_job: false,
         }
     }
 

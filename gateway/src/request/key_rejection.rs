@@ -58,6 +58,9 @@ pub(crate) fn to_response(rejection: Rejection, format: ErrorFormat) -> HttpResp
         }
         Rejection::Rate { limit, .. } => limit.map(|limit| format!("{text}: the limit is {limit}")),
         Rejection::Parallel { limit } => limit.map(|limit| format!("{text}: the limit is {limit}")),
+        Rejection::Tokens { limit, .. } => {
+            Some(format!("the API key has used its tokens: the limit is {limit}"))
+        }
     };
     let (name, value) = match rejection {
         Rejection::Missing => (WWW_AUTHENTICATE, HeaderValue::from_static("Bearer")),
@@ -69,7 +72,7 @@ pub(crate) fn to_response(rejection: Rejection, format: ErrorFormat) -> HttpResp
             WWW_AUTHENTICATE,
             HeaderValue::from_static(r#"Bearer error="insufficient_scope""#),
         ),
-        Rejection::Rate { retry_after, .. } => {
+        Rejection::Rate { retry_after, .. } | Rejection::Tokens { retry_after, .. } => {
             let seconds = retry_after.as_secs() + u64::from(retry_after.subsec_nanos() > 0);
             (RETRY_AFTER, seconds.into())
         }

@@ -30,6 +30,7 @@ enum Action {
 Examples:
   mosectl key create --name app
   mosectl key create --name app --rate 10/s --parallel 20 --expires 90d
+  mosectl key create --name reports --tokens 200000/min
   mosectl key create --name app --pipelines 'chat,team-a-*'
   mosectl key create --name app-2 --jobs-of app")]
     Create {
@@ -42,6 +43,10 @@ Examples:
         /// Maximum number of requests in progress, including streams, at all gateways together [default: no limit].
         #[arg(long, value_name = "N", value_parser = mosec_types::units::parse_number::<NonZeroU32>)]
         parallel: Option<NonZeroU32>,
+        /// Maximum rate of the tokens in prompts and answers, such as 200000/min, at all routes with `models` and all gateways
+        /// together [default: no limit].
+        #[arg(long, value_name = "RATE", value_parser = Rate::parse_tokens)]
+        tokens: Option<Rate>,
         /// Lifetime of the key, such as 90d or 12h [default: no limit].
         #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
         expires: Option<Duration>,
@@ -91,6 +96,7 @@ pub(crate) async fn run(args: Args) -> Result {
             name,
             rate,
             parallel,
+            tokens,
             expires,
             pipelines,
             jobs_of,
@@ -107,6 +113,7 @@ pub(crate) async fn run(args: Args) -> Result {
             let key = ApiKey {
                 rate,
                 parallel,
+                tokens,
                 pipelines,
                 jobs_of,
                 ..ApiKey::new(name, hash_api_key(secret.as_bytes()))

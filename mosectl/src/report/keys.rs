@@ -13,6 +13,8 @@ pub(crate) struct KeyReport {
     state: &'static str,
     rate: Option<String>,
     parallel: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tokens: Option<String>,
     /// Such as `["chat", "team-a-*"]`. Null if the key is valid for all pipelines.
     pipelines: Option<Vec<String>>,
     /// Time in UTC, in RFC 3339 format.
@@ -43,6 +45,7 @@ impl KeyReport {
             state: if record.expired { "expired" } else { "valid" },
             rate: key.rate,
             parallel: Some(key.parallel).filter(|&limit| limit > 0),
+            tokens: key.tokens,
             pipelines: key
                 .pipelines
                 .map(|scope| scope.split(',').map(Into::into).collect()),
@@ -66,6 +69,7 @@ pub(crate) fn render(keys: &[KeyReport]) -> String {
         "BY",
         "PIPELINES",
         "JOBS OF",
+        "TOKENS",
     ]);
     for key in keys {
         table.add_row([
@@ -80,6 +84,7 @@ pub(crate) fn render(keys: &[KeyReport]) -> String {
                 .as_ref()
                 .map_or_else(|| "all".into(), |names| sanitize(&names.join(","))),
             key.jobs_of.as_deref().map_or_else(dash, sanitize),
+            key.tokens.as_deref().map_or_else(dash, sanitize),
         ]);
     }
     format!("{}\n", table.trim_fmt())

@@ -155,7 +155,10 @@ impl Pool {
             recent: Mutex::default(),
             utilization: Mutex::default(),
             health: health::PoolHealth::new(stage.affinity.is_some()),
-            state: Mutex::default(),
+            state: Mutex::new(PoolState {
+                queue: Queue::new(stage.fair_keys),
+                ..PoolState::default()
+            }),
             this: this.clone(),
         }))
     }

@@ -176,6 +176,7 @@ impl Pool {
             };
             place.has_jobs = state.queue.follows_jobs();
             place.job_turn = state.queue.take_job_turn();
+            place.open_requests = state.queue.record_start(&requests);
             self.record_parts(&mut requests, state);
             (place, requests)
         };

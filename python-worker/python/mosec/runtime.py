@@ -75,6 +75,7 @@ class Runtime:
     preload: bool | None = None
     affinity: str | None = None
     private_directory: bool | None = None
+    fair_keys: bool | None = None
 
     def __post_init__(self) -> None:
         self.max_wait_time = from_text("maximum wait time", self.max_wait_time, duration)

@@ -132,6 +132,7 @@ class Server:
         jobs: bool | Jobs = False,
         protocol: str | None = None,
         private_directory: bool | None = None,
+        fair_keys: bool | None = None,
     ) -> Runtime:
         """Appends a stage to each route, and returns it.
 
@@ -156,7 +157,8 @@ class Server:
         `preload`: import the module once and fork the processes from there, so that later starts are fast.
         `affinity`: in a first stage, sends requests with the same "header:NAME", "cookie:NAME" or "model" to the same
         process, so that it can keep their model loaded. `private_directory`: each process runs in its own copy of the
-        service's directory, so that it can use files with fixed names.
+        service's directory, so that it can use files with fixed names. `fair_keys`: a free place goes to the waiting
+        API key with the fewest open requests, instead of the oldest request.
 
         `models`: values of a request's field `model` that select the route. Stages
         with the same path and the same models form one route.
@@ -231,6 +233,7 @@ class Server:
         image: str | None = None,
         port: int | None = None,
         image_secret: str | None = None,
+        fair_keys: bool | None = None,
     ) -> Engine:
         """Serves each route and all paths below it with an HTTP server such as vLLM or an ASGI app. Returns the stage.
 

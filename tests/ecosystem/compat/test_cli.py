@@ -62,7 +62,12 @@ KEYWORD_PARAMETERS += ["delivery=None", "max_wait=None", "preload=None", "affini
         *(
             Difference(f"api / parameters / {name}", ANY, lambda names, new=new: names[-len(new) :] == new, ADDITIONAL)
             for name, new in {
-                "Runtime.__init__": [*ADDITIONAL_PARAMETERS, *KEYWORD_PARAMETERS, "private_directory=None"],
+                "Runtime.__init__": [
+                    *ADDITIONAL_PARAMETERS,
+                    *KEYWORD_PARAMETERS,
+                    "private_directory=None",
+                    "fair_keys=None",
+                ],
                 "Server.append_worker": [
                     *ADDITIONAL_PARAMETERS,
                     "methods=None",
@@ -72,6 +77,7 @@ KEYWORD_PARAMETERS += ["delivery=None", "max_wait=None", "preload=None", "affini
                     "jobs=False",
                     "protocol=None",
                     "private_directory=None",
+                    "fair_keys=None",
                 ],
                 "Server.register_runtime": ["methods=None", "public=()", "jobs=()"],
             }.items()

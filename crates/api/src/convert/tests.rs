@@ -79,7 +79,7 @@ prop_compose! {
         (replicas, max_batch_size, attempts) in any::<(u32, u32, u32)>(),
         (max_wait, timeout) in (millis(), millis()),
         (env, node_selector, secrets) in (vec(map(), 0..3), map(), vec(("[A-Z]{1,4}", "[a-z]{1,4}", any::<bool>()), 0..3)),
-        delivery in prop_oneof![Just(Delivery::Retry), Just(Delivery::AtMostOnce)],
+        (delivery, fair_keys) in (prop_oneof![Just(Delivery::Retry), Just(Delivery::AtMostOnce)], any::<bool>()),
         (streaming, preload, private_directory, model_files) in (any::<bool>(), any::<bool>(), any::<bool>(), vec(model_files(), 0..3)),
         batching in prop_oneof![Just(Batching::Window), Just(Batching::Adaptive)],
         request_headers in vec("[a-z-]{1,8}", 0..3),
@@ -91,7 +91,7 @@ prop_compose! {
     ) -> StageSpec {
         let secret = |(variable, name, as_file): (_, String, _)| (variable, mosec_types::spec::SecretUse { name: name.parse().unwrap(), as_file });
         let secrets = secrets.into_iter().map(secret).collect();
-        StageSpec { affinity: affinity.map(|text| text.try_into().unwrap()), calls: calls.into_iter().collect(), max_replicas, target_load, name, module, class, replicas, max_batch_size, max_wait, timeout, env, node_selector, delivery, attempts, mime, streaming, batching, request_headers, needs: ResourceRequirements { gpus, gpu_memory, cpus, memory }, spread, anti_affinity, max_requests, max_memory, engine, max_concurrency, args, start_timeout, secrets, model_files, preload, private_directory }
+        StageSpec { affinity: affinity.map(|text| text.try_into().unwrap()), calls: calls.into_iter().collect(), max_replicas, target_load, name, module, class, replicas, max_batch_size, max_wait, timeout, env, node_selector, delivery, attempts, mime, streaming, batching, request_headers, needs: ResourceRequirements { gpus, gpu_memory, cpus, memory }, spread, anti_affinity, max_requests, max_memory, engine, max_concurrency, args, start_timeout, secrets, model_files, preload, private_directory, fair_keys }
     }
 }
 
@@ -180,10 +180,12 @@ prop_compose! {
         expires_at_unix_ms in any::<Option<u64>>(),
         pipelines in option::of("[a-z]{1,3}\\*?"),
         jobs_of in option::of(any::<[u8; 32]>().prop_map(KeyHash)),
+        tokens in option::of("[1-9][0-9]{0,8}/(s|min|h)"),
     ) -> ApiKey {
+        let tokens = tokens.map(|text| text.parse().unwrap());
         let rate = rate.map(|text| text.parse().unwrap());
         let pipelines = pipelines.map(|text| text.parse().unwrap());
-        ApiKey { name: name.parse().unwrap(), hash: KeyHash(hash), rate, parallel: parallel.try_into().ok(), expires_at_unix_ms, pipelines, jobs_of }
+        ApiKey { name: name.parse().unwrap(), hash: KeyHash(hash), rate, parallel: parallel.try_into().ok(), expires_at_unix_ms, pipelines, jobs_of, tokens }
     }
 }
 

@@ -92,18 +92,18 @@ fn limited_jobs(stages: &[Stage<'_>], jobs: &Jobs<'_>) -> Option<Advice> {
 
 fn limited_keys(stages: &[Stage<'_>], withheld: &Withheld<'_>) -> Option<Advice> {
     let (limit, rejected) = match withheld.over_key_rate >= withheld.over_key_parallel {
-        true => ("rate", withheld.over_key_rate),
-        false => ("parallel", withheld.over_key_parallel),
+        true => ("`rate` or `tokens`", withheld.over_key_rate),
+        false => ("`parallel`", withheld.over_key_parallel),
     };
     let fullest = fullest_with_room(stages.iter())?;
     (rejected >= MIN_REJECTIONS.max(MIN_WAITING_SHARE * withheld.served)).then(|| {
         let problem = format!(
-            "The `{limit}` of API keys rejects {rejected:.1} requests per second, although stage {} uses only {:.0}% of its capacity.",
+            "The {limit} of API keys rejects {rejected:.1} requests per second, although stage {} uses only {:.0}% of its capacity.",
             fullest.spec.name,
             100.0 * fullest.fill()
         );
         let remedy = format!(
-            "If these clients should get more, give them a key with a higher `{limit}`. The metric `mosec_gateway_key_requests_total` names their keys."
+            "If these clients should get more, give them a key with a higher {limit}. The metric `mosec_gateway_key_requests_total` names their keys."
         );
         Advice::new(&fullest.spec.name, problem, remedy)
     })

@@ -34,6 +34,7 @@ pub struct StageConfig {
     pub has_large_payloads: bool,
     /// Whether the stage has workers with `affinity`.
     pub has_homes: bool,
+    pub has_fair_keys: bool,
     /// Whether jobs pass or call the stage.
     pub has_jobs: bool,
 }
@@ -57,6 +58,7 @@ impl StageConfig {
             },
             has_large_payloads: spec.has_large_payloads(),
             has_homes: stage.affinity.is_some(),
+            has_fair_keys: stage.fair_keys,
             has_jobs: spec.job_stages().contains(&key.stage),
             longest: spec.longest_request(),
             is_autoscaled: spec.stages.iter().any(|it| it.max_replicas.is_some()),

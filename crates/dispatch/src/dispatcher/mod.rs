@@ -424,11 +424,12 @@ impl Dispatcher {
                 && state.targets.has_other_below(id, load.in_flight + requests.len());
             let sent = self.open_batch(id, requests.len(), load, None, is_movable, now);
             self.metrics.batches.record_size(requests.len());
+            let open_requests = state.queue.waiting.record_start(&requests);
             let batch = DispatchedBatch {
                 stage: self.config.key,
                 number,
                 requests,
-                owner: sent.into_owner(number, state.queue.take_job_turn()),
+                owner: sent.into_owner(number, state.queue.take_job_turn(), open_requests),
                 collected,
                 part: None,
             };

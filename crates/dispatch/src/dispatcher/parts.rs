@@ -53,11 +53,12 @@ impl Dispatcher {
         let number = state.targets.number_batch(picked.id, size);
         state.throttle.record_part(size, unfinished, limits, now);
         let sent = self.open_batch(picked.id, size, load, part, false, now);
+        let open_requests = state.queue.waiting.record_start(&requests);
         let batch = DispatchedBatch {
             stage: self.config.key,
             number,
             requests,
-            owner: sent.into_owner(number, state.queue.take_job_turn()),
+            owner: sent.into_owner(number, state.queue.take_job_turn(), open_requests),
             collected: None,
             part,
         };

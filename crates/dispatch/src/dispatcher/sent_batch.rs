@@ -12,6 +12,7 @@ use super::Dispatcher;
 use super::state::can_migrate;
 use crate::policy::credit;
 use crate::policy::credit::Load;
+use crate::policy::queue::OpenRequests;
 use crate::policy::retry::{self, RetryDecision};
 use crate::policy::targets::TargetId;
 use crate::request::job_turn::JobTurn;
@@ -37,12 +38,19 @@ pub(super) struct SentBatch {
     is_credit_returned: AtomicBool,
     /// Outlasts the credit, which a slow batch returns early.
     job_turn: Option<JobTurn>,
+    open_requests: OpenRequests,
 }
 
 impl SentBatch {
-    pub(super) fn into_owner(mut self, number: u64, job_turn: Option<JobTurn>) -> Arc<Self> {
+    pub(super) fn into_owner(
+        mut self,
+        number: u64,
+        job_turn: Option<JobTurn>,
+        open_requests: OpenRequests,
+    ) -> Arc<Self> {
         self.number = number;
         self.job_turn = job_turn;
+        self.open_requests = open_requests;
         Arc::new(self)
     }
 }
@@ -128,6 +136,7 @@ impl Dispatcher {
             has_failures: AtomicBool::new(false),
             is_credit_returned: AtomicBool::new(false),
             job_turn: None,
+            open_requests: OpenRequests::default(),
         }
     }
 
@@ -138,6 +147,7 @@ impl Dispatcher {
                 let elapsed = now.saturating_duration_since(batch.sent);
                 state.batch_time.observe(credit::time_of_one(elapsed, batch.load));
             }
+            state.queue.waiting.record_end(&batch.open_requests);
             state.targets.forget_batch(batch.target, batch.number);
             if batch.is_part {
                 state.targets.finish_part(batch.target, batch.size);

@@ -43,13 +43,16 @@ impl Dispatcher {
             } else {
                 state.targets.number_batch(*id, 1)
             };
+            let open_requests = state.queue.waiting.record_start(&requests);
             let batch = DispatchedBatch {
                 stage: self.config.key,
                 number,
                 requests,
-                owner: self
-                    .open_batch(*id, 1, load, None, false, now)
-                    .into_owner(number, None),
+                owner: self.open_batch(*id, 1, load, None, false, now).into_owner(
+                    number,
+                    None,
+                    open_requests,
+                ),
                 collected: None,
                 part: None,
             };

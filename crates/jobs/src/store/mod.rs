@@ -149,10 +149,10 @@ impl Store {
             .await
     }
 
-    /// Like [`Self::claim`], but passes over the lines of some batches.
+    /// Like [`Self::claim`], but passes over some jobs. `paused`: IDs of batches, and owners.
     pub async fn claim_except(
         &self,
-        paused_batches: Vec<String>,
+        paused: Vec<String>,
         route: &str,
         most: usize,
         most_lines: usize,
@@ -163,7 +163,7 @@ impl Store {
             most,
             most_lines,
             max_running,
-            paused_batches,
+            paused,
         };
         let claims = self.write(|reply| Write::Claim(demand, reply)).await?;
         let claims = claim::read_requests(self.db(), claims).await?;

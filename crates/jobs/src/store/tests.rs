@@ -253,7 +253,7 @@ async fn only_failures_use_attempts() -> Result<()> {
             most: 1,
             most_lines: 0,
             max_running: 1,
-            paused_batches: Vec::new(),
+            paused: Vec::new(),
         };
         // This claim is committed, but never reaches a caller of `claim`.
         assert_eq!(store.write(|reply| Write::Claim(demand, reply)).await?.len(), 1);

@@ -19,15 +19,15 @@ pub(crate) struct ClaimRequest {
     pub(crate) most: usize,
     pub(crate) most_lines: usize,
     pub(crate) max_running: usize,
-    pub(crate) paused_batches: Vec<String>,
+    pub(crate) paused: Vec<String>,
 }
 
-/// Returns the first queued jobs, up to a page, without the lines of the `paused` batches.
+/// Returns the first queued jobs, up to a page, without those of the `paused` batches and owners.
 pub(crate) async fn front(tx: &mut Tx, route: &str, most: usize, paused: &[String]) -> Result<Vec<JobRow>> {
     let mut params = params![route, most.min(PAGE_ROWS)];
     params.extend(paused.iter().map(SqlValue::from));
-    let others =
-        Vec::from_iter((3..=params.len()).map(|at| format!(" AND coalesce(batch, '') <> ${at}"))).concat();
+    let is_other = |at| format!(" AND coalesce(batch, '') <> ${at} AND owner <> ${at}");
+    let others = Vec::from_iter((3..=params.len()).map(is_other)).concat();
     let condition = format!("status = 'queued' AND route = $1{others} ORDER BY lane, ticket LIMIT $2");
     let mut jobs = end::select(tx, &condition, params).await?;
     tx.expect_bytes(limit_bytes(&mut jobs, |job| job.size));
@@ -49,7 +49,7 @@ pub(crate) async fn claim(db: &Db, tx: &mut Tx, runner: i64, demand: &ClaimReque
     let most = demand
         .most
         .min(demand.max_running.saturating_sub(running as usize));
-    let front = front(tx, &demand.route, most, &demand.paused_batches).await?;
+    let front = front(tx, &demand.route, most, &demand.paused).await?;
     let (mut jobs, expired): (Vec<_>, _) = front.into_iter().partition(|job| job.expires > now);
     end::end(tx, expired, &JobOutcome::Expired).await?;
     let singles = jobs.partition_point(|job| job.batch.is_none());

@@ -106,9 +106,10 @@ fn frame() -> impl Strategy<Value = Frame> {
     let demand = (
         stage(),
         proptest::option::of(..u16::MAX),
+        proptest::option::of(..u32::MAX),
         any::<([u64; 3], [u32; 3], [bool; 3])>(),
     );
-    let demand = demand.prop_map(|(stage, caller, fields)| {
+    let demand = demand.prop_map(|(stage, caller, fewest_open, fields)| {
         let (
             [number, last_batch, micros],
             [requests, lanes, group],
@@ -120,6 +121,7 @@ fn frame() -> impl Strategy<Value = Frame> {
             requests,
             lanes,
             group: std::num::NonZeroU32::new(group),
+            fewest_open,
             last_batch,
             waited,
             caller: caller.map(StageIndex),

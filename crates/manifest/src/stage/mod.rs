@@ -89,6 +89,9 @@ fn read_program(reader: &mut Reader, fields: &Fields<'_>) -> StageSpec {
             if !fields.contains("max_concurrency") {
                 let problem = "needs the capacity of the engine: set `max_concurrency` to the requests that one replica serves well";
                 reader.reject(fields, &["max_replicas"], problem);
+                if reader.optional(fields, "fair_keys") == Some(true) {
+                    reader.reject(fields, &["fair_keys"], problem);
+                }
             }
             let engine = EngineSpec {
                 image,

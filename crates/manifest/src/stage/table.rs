@@ -257,6 +257,13 @@ pub fn limits() -> Vec<Setting> {
                  than 1.",
             )
             .read(|stage, count| stage.max_concurrency = Some(count)),
+        Key::flag("fair_keys")
+            .with("default", false)
+            .help(
+                "Whether a free place goes to the waiting API key with the fewest open requests, instead of \
+                 the oldest request. An engine also needs `max_concurrency`.",
+            )
+            .read(|stage, is_on| stage.fair_keys = is_on),
         Key::count("max_requests")
             .help("Number of requests after which a worker process is replaced.")
             .read(|stage, count| stage.max_requests = Some(count)),

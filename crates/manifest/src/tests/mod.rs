@@ -62,6 +62,7 @@ fn defaults_are_those_of_mosec() {
         start_timeout: None,
         preload: false,
         private_directory: false,
+        fair_keys: false,
         affinity: None,
         max_replicas: None,
         target_load: None,

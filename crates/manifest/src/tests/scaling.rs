@@ -65,6 +65,11 @@ fn errors_name_the_place_and_the_fix() {
         ),
         (SMALLEST, "priority: -1", "5:11: priority: expected"),
         (ENGINE, "    max_replicas: 2", "set `max_concurrency`"),
+        (
+            ENGINE,
+            "    fair_keys: true",
+            "fair_keys: needs the capacity of the engine",
+        ),
     ] {
         let found = problems(&format!("{start}{keys}\n")).join("\n");
         assert!(found.contains(expected), "{found}");

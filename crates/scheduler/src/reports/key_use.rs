@@ -6,8 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use mosec_types::KeyName;
-use mosec_types::key_use::{KeyShares, KeyUse, KeyUses, Limits, equal_share};
+use mosec_types::key_use::{BucketName, KeyShares, KeyUse, KeyUses, Limits, equal_share};
 
 use super::gateways::UNREACHABLE_AFTER;
 
@@ -16,7 +15,7 @@ use super::gateways::UNREACHABLE_AFTER;
 pub struct KeyReports {
     received: BTreeMap<String, Instant>,
     /// A gateway without an entry has no demand, and the equal share.
-    uses: BTreeMap<KeyName, BTreeMap<String, KeyUse>>,
+    uses: BTreeMap<BucketName, BTreeMap<String, KeyUse>>,
 }
 
 impl KeyReports {
@@ -108,7 +107,11 @@ mod tests {
                 limits: Limits::both(it),
                 unregained: self.unregained[gateway],
             };
-            let uses = is_used.then(|| ("app".parse().unwrap(), key_use));
+            let name = BucketName {
+                key: "app".parse().unwrap(),
+                counts_tokens: false,
+            };
+            let uses = is_used.then_some((name, key_use));
             let uses = Some(Vec::from_iter(uses));
             let (_, share) = self
                 .leader

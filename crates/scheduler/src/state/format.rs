@@ -69,6 +69,7 @@ pub const FOURTH: Format = Format(4);
 /// Engines get `sessions` and the route `/`, and workers get `affinity` and WebSockets.
 pub const FIFTH: Format = Format(5);
 /// The sixth format. Stages get `private_directory`, and replicas can move without a drain.
+/// Stages also get `fair_keys`, and keys get `tokens`.
 pub const SIXTH: Format = Format(6);
 
 impl Default for Format {

@@ -6,9 +6,17 @@ use crate::id::KeyName;
 pub const WHOLE: u32 = 1_000_000;
 
 /// The keys that a gateway has recently used, or of which it does not have the equal share.
-pub type KeyUses = Vec<(KeyName, KeyUse)>;
+pub type KeyUses = Vec<(BucketName, KeyUse)>;
 /// The shares that the leader grants to one gateway.
-pub type KeyShares = Vec<(KeyName, KeyShare)>;
+pub type KeyShares = Vec<(BucketName, KeyShare)>;
+
+/// The limits of one key that are divided together.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct BucketName {
+    pub key: KeyName,
+    /// Whether [`Limits::rate`] is the key's limit in tokens. It is divided like the rate of a key of its own.
+    pub counts_tokens: bool,
+}
 
 /// The use of one key at one gateway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -132,6 +132,9 @@ pub struct StageSpec {
     /// Whether each process runs in its own copy of the source directory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub private_directory: bool,
+    /// Whether a free place goes to the waiting API key with the fewest open requests.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fair_keys: bool,
 }
 
 /// Rule for sending a batch that is not full.
@@ -217,6 +220,7 @@ impl StageSpec {
             calls: BTreeMap::new(),
             preload: false,
             private_directory: false,
+            fair_keys: false,
             affinity: None,
         }
     }

@@ -33,6 +33,8 @@ pub(super) enum End {
     /// The route is missing if the gateway has refused the job or its result.
     Finished(JobResponse, Evidence, Option<Arc<Route>>),
     Requeued(Retry),
+    /// The job has not started, because its key has used its tokens.
+    LacksTokens,
     /// The job was cancelled, has expired, or belongs to another gateway.
     Revoked,
 }
@@ -97,6 +99,14 @@ async fn send_until_end(
         if failure == Some(Failure::Key(Rejection::Unknown)) && claim.waited < KEY_DELAY {
             return End::Requeued(Retry::NotStarted);
         }
+        if let Some(Failure::Key(Rejection::Tokens { .. })) = failure {
+            if repeat.is_none() {
+                return End::LacksTokens;
+            }
+            // A suspect would lose its record in the store.
+            sleep(RETRY_PAUSE).await;
+            continue;
+        }
         match failure.map(|failure| retry::decide(failure, pauses, attempt, claim.max_attempts)) {
             Some(JobRetry::SendAfter(pause)) => sleep(pause).await,
             Some(JobRetry::Requeue(retry)) => return End::Requeued(retry),
@@ -159,6 +169,7 @@ pub(super) async fn store_end(shared: &Shared, store: &Store, hold: &Hold, end: 
         let result = match end {
             End::Finished(response, ..) => store.finish(hold, response.clone()).await,
             End::Requeued(retry) => store.requeue(hold, *retry).await,
+            End::LacksTokens => store.requeue(hold, Retry::NotStarted).await,
             End::Revoked => return,
         };
         let Err(error) = result else { return };

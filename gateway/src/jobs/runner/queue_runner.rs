@@ -1,6 +1,6 @@
 //! The task that runs the jobs of one queue. It carries out the plans of [`ClaimPolicy`] and [`JobBlame`].
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -75,6 +75,8 @@ pub(super) struct QueueRunner {
     may_have_work: bool,
     woken_at: Instant,
     paused_until: Instant,
+    /// Their jobs stay in the store, so that they take no slots from those of other keys.
+    owners_without_tokens: BTreeSet<String>,
     next_lookup: Instant,
     /// Has at most one task.
     claims: JoinSet<Result<Vec<Claim>, Error>>,
@@ -104,6 +106,7 @@ impl QueueRunner {
             may_have_work: false,
             woken_at: Instant::now(),
             paused_until: Instant::now(),
+            owners_without_tokens: BTreeSet::new(),
             next_lookup: Instant::now(),
             claims: JoinSet::new(),
             attempts: JoinSet::new(),
@@ -213,13 +216,23 @@ impl QueueRunner {
             let paused = self
                 .blame
                 .paused_batches(capacity.slots, |it| it.batch.as_deref());
-            let (lines, paused) = paused.map_or((0, Vec::new()), |it| (plan.claim_lines, it));
+            let (lines, mut paused) = paused.map_or((0, Vec::new()), |it| (plan.claim_lines, it));
+            self.forget_owners_with_tokens();
+            paused.extend(self.owners_without_tokens.iter().cloned());
             self.claims.spawn(async move {
                 store
                     .claim_except(paused, &name, plan.claim, lines, max_claimed)
                     .await
             });
         }
+    }
+
+    fn forget_owners_with_tokens(&mut self) {
+        let keys = &self.common.shared.keys;
+        self.owners_without_tokens.retain(|owner| {
+            let key = keys.find_stored(owner, Some(&self.queue.pipeline));
+            key.is_ok_and(|key| keys.lacks_tokens(&key))
+        });
     }
 
     fn start_repeats(&mut self, capacity: &RouteCapacity, now: Instant) {
@@ -321,6 +334,9 @@ impl QueueRunner {
         ) = end
         {
             self.paused_until = Instant::now() + RETRY_PAUSE;
+        }
+        if let End::LacksTokens = end {
+            self.owners_without_tokens.insert(job.claim.owner.clone());
         }
         let record = self.judge(&job, &end);
         let claim = job.claim;
@@ -444,7 +460,7 @@ fn count(metrics: &JobMetrics, end: &End) {
         End::Finished(response, ..) if (200..300).contains(&response.code) => &metrics.succeeded,
         End::Finished(..) => &metrics.failed,
         End::Requeued(Retry::Failed) => &metrics.retried,
-        End::Requeued(_) => &metrics.returned,
+        End::Requeued(_) | End::LacksTokens => &metrics.returned,
         End::Revoked => &metrics.cancelled,
     };
     counter.inc();

@@ -6,6 +6,9 @@
 //! of its clock.
 //!
 //! A request that exceeds the share, but not the whole limit, waits a moment for a larger grant.
+//!
+//! A limit in tokens has a bucket of its own, in which each token counts as one request. A request starts with one token, and
+//! is charged the others later, so this bucket may go into debt (ADR 109).
 
 #[cfg(test)]
 mod tests;
@@ -186,6 +189,23 @@ impl LocalKeyUse {
         self.in_flight = self.in_flight.saturating_sub(1);
     }
 
+    /// Replaces the number of tokens that a request was `charged` with the number that it has `used`.
+    pub(super) fn correct(&mut self, share: &Share, charged: u32, used: u32, now: Duration) {
+        let Some(rate) = share.rate else { return };
+        self.advance(share, now);
+        let [before, after] = [charged, used].map(|tokens| interval(rate) * tokens);
+        self.until_full = (self.until_full + after).saturating_sub(before);
+        self.whole_full_at = (self.whole_full_at.max(self.updated) + after).saturating_sub(before);
+        let started = &mut self.demand.requests.started;
+        *started = started.saturating_add(used).saturating_sub(charged);
+    }
+
+    /// Returns whether the current shares would allow a request.
+    pub(super) fn has_room(&mut self, share: &Share, now: Duration) -> bool {
+        self.advance(share, now);
+        self.check(share).is_ok()
+    }
+
     /// Returns the use of the limits, or `None` if the key has no demand and equal shares.
     pub(super) fn sample(&mut self, share: &Share, now: Duration) -> Option<KeyUse> {
         self.advance(share, now);
@@ -245,6 +265,18 @@ impl LocalKeyUse {
     fn used_share(&self, share: &Share) -> u32 {
         let used = |rate: Rate| share_for(self.unregained(rate).ceil() as u32, rate.requests());
         share.rate.map_or(0, used)
+    }
+
+    /// Returns the part of the rate with which the bucket regains them, even if its grant is smaller.
+    fn regaining_share(&self, share: &Share) -> u32 {
+        if let Some(rate) = share.rate.filter(|_| share.counts_tokens)
+            && let Some(all) = self.unregained_everywhere(rate)
+            && all > f64::from(rate.requests().get())
+        {
+            // With debts, the used shares of all gateways add up to more than the whole rate.
+            return (self.unregained(rate) / all * f64::from(WHOLE)) as u32;
+        }
+        self.used_share(share)
     }
 
     /// Lets the next sample show only the need since the last one.
@@ -326,7 +358,7 @@ impl LocalKeyUse {
             None => self.updated / share.gateways - before / share.gateways,
             // The leader grants a used share to no other gateway, so the rate would otherwise lose it.
             Some(grant) if self.updated <= grant.reported_at + LARGER_SHARE_TIME => {
-                elapsed.mul_f64(speed_of(grant.shares.rate.max(self.used_share(share))))
+                elapsed.mul_f64(speed_of(grant.shares.rate.max(self.regaining_share(share))))
             }
             Some(grant) => elapsed.mul_f64(speed_of(grant.shares.rate)),
         };

@@ -7,6 +7,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::Frame;
 use mosec_types::ErrorCode;
 
+use super::charge::{RunningCharge, expects_usage};
 use super::include_usage::{self, UsageRemover};
 use super::usage::{Tokens, UsageScanner};
 use crate::access_log;
@@ -27,10 +28,13 @@ pub(in crate::request) struct TokenMeter {
     expects_usage: bool,
     /// Set if the gateway has asked for the usage, and the client has not.
     remover: Option<UsageRemover>,
+    /// Set if the key has a limit in tokens.
+    charge: Option<RunningCharge>,
 }
 
 impl TokenMeter {
-    /// Creates the meter of a request. If its engine has `include_usage`, changes the body to ask for the usage.
+    /// Creates the meter of a request. Changes the body to ask an engine for the usage, if it has `include_usage` or the key has a
+    /// limit in tokens.
     pub(in crate::request) async fn start(
         shared: &Shared,
         route: &Route,
@@ -38,8 +42,11 @@ impl TokenMeter {
         request: &mut Inbound,
     ) -> Result<Self, ErrorCode> {
         let path = request.head.uri.path().trim_end_matches('/');
-        let asks_for_usage =
-            route.engine().is_some_and(|engine| engine.include_usage) && path.ends_with("/completions");
+        let is_charged = request.permits.tokens.is_some();
+        let asks_for_usage = route
+            .engine()
+            .is_some_and(|engine| engine.include_usage || is_charged)
+            && path.ends_with("/completions");
         Ok(Self {
             expects_usage: expects_usage(path),
             remover: if asks_for_usage {
@@ -47,6 +54,7 @@ impl TokenMeter {
             } else {
                 None
             },
+            charge: request.permits.tokens.take().map(RunningCharge::new),
             revision: route.metrics.clone(),
             counters: shared.metrics.tokens.of(request.sender.key.as_deref(), model),
         })
@@ -55,6 +63,9 @@ impl TokenMeter {
     /// Returns the response for the client. If it is successful, its tokens are counted when its body ends.
     pub(in crate::request) fn watch(self, response: HttpResponse) -> HttpResponse {
         if !response.status().is_success() {
+            if let Some(charge) = self.charge {
+                charge.cancel();
+            }
             return response;
         }
         let mut reading = Reading {
@@ -62,6 +73,7 @@ impl TokenMeter {
             counters: self.counters,
             expects_usage: self.expects_usage,
             scanner: UsageScanner::new(has_events(&response)),
+            charge: self.charge,
         };
         reading.scan(response.body().full_bytes());
         let scan = move |frame: &Frame<Bytes>| reading.scan(frame.data_ref());
@@ -78,26 +90,22 @@ impl TokenMeter {
     }
 }
 
-/// Returns `false` for the paths that only prepare or measure a prompt, because they use no tokens.
-fn expects_usage(path: &str) -> bool {
-    !matches!(
-        path.rsplit('/').next(),
-        Some("count_tokens" | "input_tokens" | "tokenize" | "detokenize" | "apply-template")
-    )
-}
-
 /// Adds its numbers to the counters when it is dropped, and so also after a disconnect.
 struct Reading {
     revision: Arc<RevisionMetrics>,
     counters: TokenCounters,
     expects_usage: bool,
     scanner: UsageScanner,
+    charge: Option<RunningCharge>,
 }
 
 impl Reading {
     fn scan(&mut self, data: Option<&Bytes>) {
         if let Some(data) = data {
-            self.scanner.scan(data);
+            let events = self.scanner.scan(data);
+            if let Some(charge) = &mut self.charge {
+                charge.update(events, self.scanner.tokens());
+            }
         }
     }
 }

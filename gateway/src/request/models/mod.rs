@@ -1,9 +1,12 @@
 //! Selects the route of a request by its model (ADR 48). Requests to a route without `models` never get here.
 //!
 //! [`select`] reads the body and finds the [`name`] in it, or responds with the [`list`] of models or a [`refusal`]. The
-//! request then takes the usual steps, and a [`meter`] counts the [`usage`] in its response.
+//! request then takes the usual steps, and a [`meter`] counts the [`usage`] in its response. A key with a limit in
+//! tokens gets a [`charge`] for them.
 
 mod browser;
+mod charge;
+mod estimate;
 pub(super) mod form;
 mod include_usage;
 mod list;
@@ -22,6 +25,7 @@ use hyper::header::{ACCEPT_ENCODING, CONTENT_TYPE};
 use hyper::http::request::Parts;
 use mosec_types::ErrorCode;
 
+pub(super) use self::charge::reserve_tokens;
 pub(super) use self::meter::TokenMeter;
 use self::refusal::ModelRefusal;
 use super::inbound::Inbound;

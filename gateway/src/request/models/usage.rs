@@ -41,13 +41,17 @@ impl UsageScanner {
         }
     }
 
-    pub(super) fn scan(&mut self, data: &[u8]) {
+    /// Returns the number of events or other objects that end in `data`.
+    pub(super) fn scan(&mut self, data: &[u8]) -> u32 {
+        let mut objects = 0;
         self.outlines.push(data, &mut |outline| {
+            objects += 1;
             // Most events have no numbers.
             if memmem::find(outline, b"_tokens").is_some() {
                 read_numbers(&json::to_standard(outline), &mut self.numbers);
             }
         });
+        objects
     }
 
     pub(super) fn tokens(&self) -> Tokens {
@@ -115,7 +119,9 @@ mod tests {
 
     fn scan(text: &str, has_events: bool, size: usize) -> (Option<u32>, Option<u32>) {
         let mut scanner = UsageScanner::new(has_events);
-        text.as_bytes().chunks(size).for_each(|piece| scanner.scan(piece));
+        text.as_bytes()
+            .chunks(size)
+            .for_each(|piece| _ = scanner.scan(piece));
         (scanner.tokens().input, scanner.tokens().output)
     }
 

@@ -3,7 +3,7 @@
 use mosec_types::error::ClientRetry::{self, Maybe, No, Yes};
 
 /// Name, status, whether a client may retry, meaning and fix.
-pub(super) const GATEWAY_ERRORS: [(&str, u16, ClientRetry, &str, &str); 17] = [
+pub(super) const GATEWAY_ERRORS: [(&str, u16, ClientRetry, &str, &str); 18] = [
     (
         "connection_limit",
         429,
@@ -17,6 +17,13 @@ pub(super) const GATEWAY_ERRORS: [(&str, u16, ClientRetry, &str, &str); 17] = [
         No,
         "the API key is valid, but limited to other pipelines",
         "use a key whose pipelines in `mosectl key list` include this one",
+    ),
+    (
+        "key_token_limit",
+        429,
+        Yes,
+        "the API key has used its tokens, or has reserved them for requests that are still open",
+        "wait for the seconds in the header retry-after, or create a key with higher --tokens",
     ),
     (
         "model_not_found",

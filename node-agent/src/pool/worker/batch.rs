@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mosec_dispatch::queue::Queued;
+use mosec_dispatch::queue::{OpenRequests, Queued};
 use mosec_dispatch::retry::FailureCause;
 use mosec_dispatch::{AffinityKey, BatchOwner, JobTurn, Request};
 use mosec_telemetry::GaugeGuard;
@@ -213,6 +213,7 @@ pub(crate) struct BatchPlace {
     /// That of the worker when it got the batch.
     pub(crate) access: Access,
     pub(crate) job_turn: Option<JobTurn>,
+    pub(crate) open_requests: OpenRequests,
     is_suspect: AtomicBool,
     /// Whether another batch may use the place until this one is finished.
     is_aside: AtomicBool,
@@ -231,6 +232,7 @@ impl BatchPlace {
             owners: Vec::new(),
             has_jobs: false,
             job_turn: None,
+            open_requests: OpenRequests::default(),
             is_suspect: AtomicBool::new(is_suspect),
             is_aside: AtomicBool::new(false),
             extra_credits: Mutex::default(),
@@ -289,6 +291,9 @@ impl Drop for BatchPlace {
     fn drop(&mut self) {
         self.take_back();
         self.worker.used_places.fetch_sub(1, Ordering::Relaxed);
+        if !self.open_requests.is_empty() {
+            self.pool.state.lock().queue.record_end(&self.open_requests);
+        }
         self.end_suspect();
         if self.access == Access::Trial {
             self.pool.end_trial(self.worker.replica);

@@ -35,6 +35,7 @@ pub(super) struct Shape {
     pub(super) batch_size: usize,
     /// Whether an idle gateway of release 0.4.0 has links to the nodes.
     pub(super) has_older_gateway: bool,
+    pub(super) has_fair_keys: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -67,6 +68,8 @@ pub(super) struct Report {
     pub(super) latencies: Vec<u64>,
     /// The time at which each request has started, in that order.
     pub(super) starts: Vec<u64>,
+    /// The positions of these requests in the workload.
+    pub(super) order: Vec<usize>,
     /// Times at which a replica was idle and a request waited, although no frame was on its way.
     pub(super) violations: Vec<u64>,
     /// Number of batches that the workers have run.
@@ -108,6 +111,7 @@ impl Cluster {
         let model = &mut spec.stages[1];
         (model.replicas, model.max_batch_size) = (shape.replicas() as u32, shape.batch_size as u32);
         (model.max_wait, model.batching) = (Duration::from_millis(MAX_WAIT), Batching::Window);
+        model.fair_keys = shape.has_fair_keys;
         let mut cluster = Self {
             shape: shape.clone(),
             all_nodes: Vec::new(),
@@ -196,6 +200,7 @@ impl Cluster {
                 assert!(waiting.remove(&id), "request {id} runs twice");
                 started.push(id);
                 report.starts.push(now);
+                report.order.push(id);
             }
             // The runtime has run all tasks since the last step, so all frames that were delivered before it are handled.
             let frames = self.traffic.sent.load(Ordering::Relaxed);
@@ -216,7 +221,7 @@ impl Cluster {
             }
             self.finish_batches(now);
             while let Some((id, &(_, sender))) = arrivals.next_if(|(_, it)| it.0 <= now) {
-                outcomes.push(self.submit(id, sender));
+                outcomes.push(self.submit(id, sender, workload.keys.get(id).copied()));
                 waiting.insert(id);
             }
             started.retain(|&id| {
@@ -255,15 +260,16 @@ impl Cluster {
         assert!(pools.iter().all(|pool| pool.strong_count() == 0));
     }
 
-    fn submit(&self, id: usize, sender: usize) -> oneshot::Receiver<Outcome> {
+    fn submit(&self, id: usize, sender: usize, key: Option<&str>) -> oneshot::Receiver<Outcome> {
         let (kind, process) = (self.shape.senders[sender].kind, &self.senders[sender]);
         let is_first = matches!(kind, Kind::Clients | Kind::Jobs);
         let route = if is_first { MODEL_ROUTE } else { CHAIN_ROUTE };
         let (mut request, outcome) = request(route, id.to_string().into());
         (request.id, request.traced) = (RequestId(id as u64), true);
-        if kind == Kind::Jobs {
-            request.class = QueueClass::JOB;
-        }
+        request.class = match kind {
+            Kind::Jobs => QueueClass::JOB,
+            _ => QueueClass::client(key),
+        };
         if let Some((pool, worker)) = &process.first_stage {
             Arc::<TestUpstream>::default().send_requests(pool, vec![request]);
             worker.respond_to_next(&[(0, ErrorCode::Ok, &id.to_string())]);

@@ -3,6 +3,7 @@
 //! With `--nocapture`, the tests print their figures.
 
 mod cluster;
+mod fair_keys;
 mod network;
 mod workload;
 
@@ -27,6 +28,7 @@ fn shape(senders: &[(Kind, &[usize])], nodes: &[usize], batch_size: usize) -> Sh
         nodes: nodes.to_vec(),
         batch_size,
         has_older_gateway: false,
+        has_fair_keys: false,
     }
 }
 
@@ -76,6 +78,7 @@ fn random_shape(random: &mut SmallRng) -> Shape {
         nodes,
         batch_size: [1, 1, 2, 8][random.random_range(0..4)],
         has_older_gateway: false,
+        has_fair_keys: false,
     }
 }
 

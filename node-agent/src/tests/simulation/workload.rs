@@ -13,6 +13,8 @@ pub(super) struct Workload {
     pub(super) arrivals: Vec<(u64, usize)>,
     /// Without batches, the time of each request. Otherwise, that of each batch in the order of their starts.
     pub(super) times: Vec<u64>,
+    /// The API key of each request. Empty if they have none.
+    pub(super) keys: Vec<&'static str>,
 }
 
 impl Workload {
@@ -34,7 +36,11 @@ impl Workload {
             times.push((BATCH_TIME as f64 * factor).ceil() as u64);
             now += pause * exponential(random);
         }
-        Self { arrivals, times }
+        Self {
+            arrivals,
+            times,
+            keys: Vec::new(),
+        }
     }
 
     /// Returns the latencies if all requests wait in one queue, and reach any replica without a delay.

@@ -74,6 +74,7 @@ class Engine:
     image: str | None
     port: int | None
     image_secret: str | None
+    fair_keys: bool | None
 
     def __post_init__(self) -> None:
         # Programs may compare the texts of these errors. New settings need no check here (ADR 62).
@@ -126,7 +127,7 @@ class Engine:
             self,
             without=("command", "strip"),
             engine=self.command or None,
-            # `max_replicas` requires this key. Its value is checked when the service starts.
+            # `max_replicas` and `fair_keys` require this key. Its value is checked when the service starts.
             max_concurrency=None if self.max_concurrency is DEFAULT_CONCURRENCY else 1,
         )
         spec["engine"]["start_timeout"] = round(float(self.start_timeout) * 1000)

@@ -19,6 +19,7 @@ const KEYS: Column<ApiKey>[] = [
   { title: "Pipelines", className: "wrap", cell: (row) => row.pipelines?.join(", ") ?? "all" },
   { title: "Rate", cell: (row) => row.rate ?? "no limit" },
   { title: "Parallel", cell: (row) => row.parallel ?? "no limit" },
+  { title: "Tokens", cell: (row) => row.tokens ?? "no limit" },
   { title: "Jobs of", className: "wrap", cell: (row) => row.jobs_of ?? MISSING },
   { title: "Expires", cell: (row) => (row.expires ? date(row.expires) : "never") },
   { title: "Created by", cell: (row) => row.created_by ?? MISSING },

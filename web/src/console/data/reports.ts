@@ -157,6 +157,7 @@ export interface ApiKey {
   state: string;
   rate: string | null;
   parallel: Figure;
+  tokens?: string;
   jobs_of?: string;
   pipelines: string[] | null;
   expires: string | null;

@@ -52,6 +52,7 @@ pub(crate) struct UpstreamBacklog {
 impl UpstreamBacklog {
     pub(crate) fn new(config: &StageConfig) -> Self {
         Self {
+            waiting: Queue::new(config.has_fair_keys),
             capacity: config.capacity,
             // One batch is enough, because more wait at the nodes.
             max_surplus: if config.paces_earlier_stages {
@@ -136,10 +137,12 @@ impl UpstreamBacklog {
         } else {
             batch_time.saturating_mul(RETRY_HEAD_START)
         };
+        let fewest_open = self.waiting.fewest_open();
         Need {
             requests: self.len(),
             lanes: self.waiting.client_lane_count(),
             group: self.waiting.group(),
+            fewest_open: fewest_open.filter(|_| self.retries.is_empty()),
             waited: waited.max(head_start),
             caller: oldest
                 .and_then(|request| request.class.call)

@@ -7,7 +7,8 @@
 //! 2. As in one [queue](crate::queue), clients go before jobs, which get one place whenever their share of the time is due.
 //! 3. Upstreams take turns instead if their waiting calls come from different stages, or if one has a *flood*: so many requests that they
 //!    are always the oldest. An upstream has one turn for each *lane*, which is an API key or a calling stage. Upstreams with the same
-//!    lanes form a *group*, and divide its turns.
+//!    lanes form a *group*, and divide its turns. With `fair_keys`, turns only decide among the upstreams whose waiting
+//!    key has the fewest open requests.
 //! 4. Any upstream may use the places that are not reserved. Recent upstreams get reports of their number, less a quarter. The others assume
 //!    that only their own batches use the node. After a report of 0, an upstream always gets another when there is room again.
 //! 5. Requests that find no place return to their upstream.
@@ -219,6 +220,7 @@ impl Places {
             let precedence = |(_, it): &(usize, &UpstreamState)| {
                 (
                     it.demand.has_only_jobs != prefers_jobs,
+                    it.demand.fewest_open.map(|open| open as usize + it.reserved),
                     has_turns.then_some(it.turn),
                     Reverse(it.waited(now)),
                 )

@@ -4,10 +4,12 @@
 //! 1. Requests that a worker has lost go first.
 //! 2. Clients go before jobs, which still get their [`job_share`].
 //! 3. Each API key and each caller has a [`lane`]. Lanes take turns if they compete, and otherwise the oldest request goes.
+//!    With [`fair_keys`], they always take turns, and the key with the fewest open requests goes first.
 //! 4. A lane gives its oldest request, or its newest one during an [`overload`].
 //!
 //! With `affinity`, these steps apply to the lanes of each of the [`homes`].
 
+mod fair_keys;
 mod homes;
 mod job_share;
 mod lane;
@@ -20,6 +22,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use self::fair_keys::OpenCounts;
+pub use self::fair_keys::OpenRequests;
 use self::homes::{RecentKeys, Starts};
 use self::job_share::JobShare;
 use self::lane::{Lane, LaneEntry, LaneKey, QueueTicket};
@@ -86,6 +90,8 @@ pub struct Queue<T> {
     pub has_jobs_upstream: bool,
     /// Whether lanes take turns. This lasts until the queue is empty.
     has_turns: bool,
+    /// Set if the stage has `fair_keys`.
+    open: Option<OpenCounts>,
     /// When the queue was last empty.
     busy_since: Option<Instant>,
     /// Number of batches since then.
@@ -122,6 +128,7 @@ impl<T> Default for Queue<T> {
             job_share: JobShare::default(),
             has_jobs_upstream: false,
             has_turns: false,
+            open: None,
             busy_since: None,
             batches: 0,
             batch_size: 0,
@@ -231,7 +238,7 @@ impl<T: Queued> Queue<T> {
     #[inline]
     pub fn push_to(&mut self, home: Option<u64>, item: T, now: Instant) {
         if self.is_empty() {
-            self.has_turns = false;
+            self.has_turns = self.open.is_some();
             self.busy_since = Some(now);
             self.batches = 0;
             // All lanes start equal, or a new flood would go before the keys that were there first.
@@ -399,6 +406,7 @@ impl<T: Queued> Queue<T> {
             let has_turns = self.has_turns || lane.source.is_job;
             (
                 lane.source.is_job != prefers_jobs,
+                self.open_requests(&lane.entries[index].first.request().class),
                 has_turns.then_some((lane.round.max(self.min_round), lane.last_turn)),
                 self.is_overloaded().then_some(std::cmp::Reverse(ticket)),
                 ticket,

@@ -17,13 +17,14 @@ impl<T: Queued> Queue<T> {
     /// Returns whether the requests of other upstreams would wait too long if they went after all older ones of this queue.
     ///
     /// This is so if the queue is overloaded or too long for its timeout, if its own lanes take turns, or if a request has
-    /// several waiting calls.
+    /// several waiting calls. With `fair_keys`, it is always so.
     pub(crate) fn has_flood(&self, now: Instant) -> bool {
         let is_too_long = |item: &T| {
             let request = item.request();
             self.is_too_long(now + (request.deadline - request.arrived), now)
         };
-        self.was_overloaded()
+        self.open.is_some()
+            || self.was_overloaded()
             || self.oldest().is_some_and(is_too_long)
             || (self.has_turns && self.client_lane_count() > 1)
             || self.has_gathered_calls()

@@ -19,6 +19,8 @@ const MAX_REFRESHED: usize = 16;
 /// Number of targets at which each waiting batch competes with those of other upstreams. The other targets only report
 /// the places for which none waits, so that nothing has to be withdrawn from them.
 const MAX_ASKED_PER_BATCH: usize = 8;
+/// Nodes know [`Need::fewest_open`] up to one in this many parts. This limits the updates for a stage with many places.
+const OPEN_TOLERANCE_PARTS: usize = 16;
 
 /// The free places of one target, as far as this upstream knows them.
 #[derive(Default)]
@@ -44,6 +46,7 @@ pub(crate) struct Need {
     pub(crate) requests: usize,
     pub(crate) lanes: usize,
     pub(crate) group: Option<NonZeroU32>,
+    pub(crate) fewest_open: Option<usize>,
     pub(crate) waited: Duration,
     pub(crate) caller: Option<StageIndex>,
     pub(crate) has_only_jobs: bool,
@@ -67,6 +70,8 @@ pub(super) struct Demands {
     last_kind: Option<bool>,
     /// [`Need::group`] of the last need.
     last_group: Option<NonZeroU32>,
+    /// [`Need::fewest_open`] when all of `asked` last got a demand.
+    refreshed_open: Option<usize>,
     /// When all of `asked` last got a demand, and its [`Need::waited`].
     refreshed: Option<(Instant, Duration)>,
     /// Whether a batch has found no place since the queue was last empty.
@@ -172,7 +177,10 @@ impl<T: Clone> Targets<T> {
         let has_wrong_age = !need.needs_turns && demands.refreshed.is_some_and(seems_older);
         let has_other_group = std::mem::replace(&mut demands.last_group, need.group) != need.group;
         let needs_refresh = (has_wrong_age || has_other_group) && demands.asked.len() <= MAX_REFRESHED;
-        if std::mem::replace(&mut demands.last_kind, kind) != kind || needs_refresh {
+        // All nodes need this, because an upstream whose number seems too high gets no place that would correct it.
+        let has_other_open = differs_noticeably(demands.refreshed_open, need.fewest_open);
+        if std::mem::replace(&mut demands.last_kind, kind) != kind || needs_refresh || has_other_open {
+            demands.refreshed_open = need.fewest_open;
             demands.refreshed = Some((now, need.waited));
             demands.outdated.extend(&demands.asked);
         }
@@ -272,12 +280,20 @@ impl<T> TargetEntry<T> {
             last_batch: self.known.uncounted.back().map_or(0, |&(number, _)| number),
             lanes: u32::try_from(need.lanes).unwrap_or(u32::MAX),
             group: need.group,
+            fewest_open: need.fewest_open.and_then(|count| u32::try_from(count).ok()),
             waited: need.waited,
             caller: need.caller,
             has_only_jobs: need.has_only_jobs,
             needs_turns: need.needs_turns,
             needs_answer,
         }
+    }
+}
+
+fn differs_noticeably(reported: Option<usize>, current: Option<usize>) -> bool {
+    match (reported, current) {
+        (Some(reported), Some(current)) => reported.abs_diff(current) > reported / OPEN_TOLERANCE_PARTS,
+        _ => reported != current,
     }
 }
 

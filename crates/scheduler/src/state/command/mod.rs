@@ -413,6 +413,7 @@ impl Command {
     pub fn format(&self) -> Format {
         match self {
             Self::MoveReplicas { .. } => SIXTH,
+            Self::CreateKey { key, .. } if key.tokens.is_some() => SIXTH,
             Self::CreateKey { key, .. } if key.jobs_of.is_some() => FIFTH,
             Self::ChangeJobs { .. } => FIFTH,
             Self::Restart { in_place: true, .. } | Self::RecordGateways { .. } => FOURTH,

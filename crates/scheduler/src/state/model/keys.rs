@@ -162,6 +162,17 @@ mod tests {
     }
 
     #[test]
+    fn a_limit_in_tokens_needs_the_sixth_format() {
+        let mut key = api_key("app", 1);
+        assert!(!serde_json::to_string(&key).unwrap().contains("tokens"));
+        key.tokens = "200000/min".parse().ok();
+        let command = create(key).adapted_to(FIFTH);
+        assert_eq!(command.format(), crate::state::format::SIXTH);
+        let action = "create key app (rate: 10/s, tokens: 200000/min)";
+        assert_eq!(command.audit_action().unwrap().1, action);
+    }
+
+    #[test]
     fn keys_of_a_former_history_are_adopted() {
         let (mut former, mut model) = (Model::default(), Model::default());
         apply(&mut former, 1, create(api_key("app", 1)).into());

@@ -9,16 +9,16 @@ use super::*;
 const STEP: Duration = Duration::from_millis(20);
 const STEPS_PER_REPORT: usize = 50;
 
-struct Cluster {
-    share: Share,
-    gateways: Vec<LocalKeyUse>,
+pub(super) struct Cluster {
+    pub(super) share: Share,
+    pub(super) gateways: Vec<LocalKeyUse>,
     /// The latest report of each gateway, as the leader has it.
     reports: Vec<Option<KeyUse>>,
     steps: usize,
 }
 
 impl Cluster {
-    fn new(rate: &str, gateways: u32) -> Self {
+    pub(super) fn new(rate: &str, gateways: u32) -> Self {
         Self {
             share: share(Some(rate), 0, gateways),
             gateways: (0..gateways).map(|_| LocalKeyUse::default()).collect(),
@@ -27,11 +27,11 @@ impl Cluster {
         }
     }
 
-    fn now(&self) -> Duration {
+    pub(super) fn now(&self) -> Duration {
         STEP * self.steps as u32
     }
 
-    fn step(&mut self) {
+    pub(super) fn step(&mut self) {
         self.steps += 1;
         let is_urgent = self.gateways.iter().any(|it| it.is_short(self.now()));
         for index in 0..self.gateways.len() {

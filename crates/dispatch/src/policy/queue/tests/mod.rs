@@ -1,5 +1,7 @@
 //! The order of the queue, with a clock that the tests move.
 
+mod fair_keys;
+
 use bytes::Bytes;
 use mosec_types::spec::Batching;
 use mosec_types::{AffinityKey, ErrorCode, StageIndex};
