@@ -65,6 +65,9 @@ bench-fine-tunes: $(if $(MEASURE),,$(MODELS)/.wheel) target/autoscaling-venv/.in
 bench-affinity: $(if $(MEASURE),,install-wheel) ## measure the rate with `affinity`, for one busy tenant and in a flood
 	PYTHONPATH=tests/support $(or $(MEASURE),$(VENV))/bin/python bench/affinity/floods.py $(AFFINITY_ARGS)
 
+bench-fair-keys: $(if $(MEASURE),,install-wheel) ## measure how two API keys share an engine with `fair_keys`, and a limit in tokens
+	PYTHONPATH=tests/support $(or $(MEASURE),$(VENV))/bin/python bench/fair_keys/two_keys.py $(FAIR_KEYS_ARGS)
+
 bench-jobs: $(if $(MEASURE),,install-wheel) target/jobs-venv/.installed $(MODELS)/.installed ## measure bulk work, and compare jobs with Celery (needs redis-server)
 	PYTHONPATH=bench/support:tests/support target/jobs-venv/bin/python bench/jobs/compare.py $(or $(MEASURE),$(VENV)) $(JOBS_ARGS)
 

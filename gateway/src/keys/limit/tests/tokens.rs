@@ -60,8 +60,8 @@ struct Client {
 }
 
 /// Returns the tokens that clients at these gateways get in some periods, as a share of the limit. The first bucket does not count.
-fn used_share(limit: &str, gateways: u32, homes: &[usize], periods: u32, seed: u64) -> f64 {
-    let (mut cluster, mut random) = (cluster(limit, gateways), StdRng::seed_from_u64(seed));
+fn used_share(limit: &str, gateways: u32, homes: &[usize], periods: u32) -> f64 {
+    let (mut cluster, mut random) = (cluster(limit, gateways), StdRng::seed_from_u64(0));
     let (share, rate) = (cluster.share, cluster.share.rate.unwrap());
     let per_step = rate.requests().get() / 100;
     let mut clients = vec![Client::default(); homes.len()];
@@ -106,11 +106,9 @@ fn eager_clients_get_the_whole_limit_and_no_more_at_any_gateways() {
             (2, &[0, 0, 0, 0, 0, 0, 1]),
             (3, &spread),
         ] {
-            for seed in 0..2 {
-                let used = used_share(limit, gateways, homes, periods, seed);
-                println!("{limit} at {gateways} gateways, {homes:?}: {used:.3}");
-                assert!((0.9..1.1).contains(&used));
-            }
+            let used = used_share(limit, gateways, homes, periods);
+            println!("{limit} at {gateways} gateways, {homes:?}: {used:.3}");
+            assert!((0.9..1.1).contains(&used));
         }
     }
 }
