@@ -35,6 +35,7 @@ pub struct StageConfig {
     /// Whether the stage has workers with `affinity`.
     pub has_homes: bool,
     pub has_prefix_affinity: bool,
+    pub has_fair_keys: bool,
     /// Whether jobs pass or call the stage.
     pub has_jobs: bool,
 }
@@ -59,6 +60,7 @@ impl StageConfig {
             has_large_payloads: spec.has_large_payloads(),
             has_homes: stage.affinity.is_some(),
             has_prefix_affinity: stage.has_prefix_affinity(),
+            has_fair_keys: stage.fair_keys,
             has_jobs: spec.job_stages().contains(&key.stage),
             longest: spec.longest_request(),
             is_autoscaled: spec.stages.iter().any(|it| it.max_replicas.is_some()),
