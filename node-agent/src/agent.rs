@@ -1,7 +1,7 @@
 //! The state that all tasks of a node agent share.
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use mosec_telemetry::{MetricsRegistry, raise_open_file_limit};
 use mosec_types::load::LoadReport;
 use mosec_types::peers::Peers;
 use mosec_types::recent::Recent;
+use mosec_types::topology::RunId;
 use mosec_types::worker::TemplateStatus;
 use mosec_types::{PipelineSpec, StageKey, WorkerStatus};
 use parking_lot::RwLock;
@@ -49,6 +50,8 @@ pub struct Agent {
     pub(crate) devices: watch::Sender<Vec<Device>>,
     /// The hundredths of each GPU that stopping replicas still use.
     pub(crate) stopping_gpus: watch::Sender<BTreeMap<u32, u32>>,
+    /// The runs whose ranks on this node may stop. Each response to a heartbeat sets it.
+    pub(crate) finished_runs: watch::Sender<BTreeSet<RunId>>,
     pub(crate) templates: watch::Sender<Vec<TemplateStatus>>,
     /// The CPUs that further workers could use. `None` until they are measured.
     pub(crate) idle_cpus: watch::Sender<Option<f64>>,
@@ -95,6 +98,7 @@ impl Agent {
         Ok(Self {
             devices: watch::Sender::new(config.devices.clone()),
             stopping_gpus: watch::Sender::default(),
+            finished_runs: watch::Sender::default(),
             templates: watch::Sender::default(),
             idle_cpus: watch::Sender::default(),
             containers: config.container_runtime.map(Containers::temporary),

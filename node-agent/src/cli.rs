@@ -95,6 +95,10 @@ struct Args {
     /// equals access to root. By default, this node gets no such stages.
     #[arg(long, env = "MOSEC_CONTAINERS", value_name = "RUNTIME", ignore_case = true)]
     containers: Option<Runtime>,
+    /// Let the containers of stages with `nodes` use the network of this host, including its loopback interface. By
+    /// default, this node gets no such stages.
+    #[arg(long, env = "MOSEC_CONTAINERS_HOST_NETWORK", requires = "containers")]
+    containers_host_network: bool,
     /// Time that a `forward` call may exceed the timeout of its stage before its worker is replaced, such as
     /// 10s or 2m.
     #[arg(long, env = "MOSEC_FORWARD_GRACE", default_value = "10s", value_parser = parse_duration)]
@@ -248,6 +252,7 @@ fn run(args: Args) -> anyhow::Result<()> {
     config.tracer.clone_from(&tracer);
     config.inherited_env = InheritedEnv::Listed(args.worker_env);
     config.container_runtime = args.containers;
+    config.containers_host_network = args.containers_host_network;
     config.forward_grace = args.forward_grace;
     config.max_starts = args.max_starts.map_or(config.max_starts, NonZeroUsize::get);
     config.arena.max_bytes = args.arena_bytes.try_into()?;

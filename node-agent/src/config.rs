@@ -25,6 +25,8 @@ pub struct Config {
     pub isolation: Option<Isolation>,
     /// Runs the stages with an image.
     pub container_runtime: Option<Runtime>,
+    /// Whether the containers of a stage with `nodes` may use the network of this host.
+    pub containers_host_network: bool,
     /// Name prefix and buckets of MOSEC's metrics.
     pub service_metrics: ServiceMetricsConfig,
     /// GPUs of this node at its start. Placements refer to them by their position in this list.
@@ -68,6 +70,7 @@ impl Config {
             inherited_env: InheritedEnv::Listed(Vec::new()),
             isolation: None,
             container_runtime: None,
+            containers_host_network: false,
             service_metrics: ServiceMetricsConfig::default(),
             devices: Vec::new(),
             arena: ArenaConfig::default(),

@@ -48,6 +48,7 @@ impl StatusBoard {
             last_error: None,
             usage: None,
             start: None,
+            rank: None,
         });
         let old_pid = status.pid;
         change(status);

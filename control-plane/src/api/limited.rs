@@ -12,7 +12,7 @@ use super::pipelines::revisions::parse_pipeline;
 use super::pipelines::weights;
 use super::refusal::rejection_status;
 use super::spec::parse_spec;
-use crate::access::scopes::{self, check_pipeline, hide, routes};
+use crate::access::scopes::{self, check_nodes, check_pipeline, hide, routes};
 use crate::access::{self, Caller};
 
 /// A request that a limited deployer may send for its own pipelines.
@@ -159,6 +159,7 @@ async fn check_spec(
 ) -> Result<(PipelineSpec, Arc<Model>), Status> {
     let spec = parse_spec(message.clone())?;
     check_pipeline(scope, spec.name.as_str())?;
+    check_nodes(&spec)?;
     let model = api.read_on_any_member().await?;
     routes::check(scope, &model, &spec)?;
     Ok((spec, model))

@@ -43,6 +43,7 @@ impl Agent {
         let heartbeats = Heartbeats {
             metrics_address: None,
             preparations: Default::default(),
+            finished_runs: Default::default(),
             stopping_gpus: Default::default(),
             templates: Default::default(),
             peers: None,
@@ -90,6 +91,7 @@ impl Agent {
             last_error: failure.map(|(_, error)| error.to_owned()),
             usage: None,
             start: None,
+            rank: None,
         };
         self.workers.send_modify(|workers| workers.push(status));
     }

@@ -157,6 +157,7 @@ fn start_agent(
         let heartbeats = Heartbeats {
             metrics_address: None,
             preparations: Default::default(),
+            finished_runs: Default::default(),
             stopping_gpus: Default::default(),
             templates: Default::default(),
             peers: None,

@@ -31,6 +31,7 @@ impl Agent {
         let heartbeats = Heartbeats {
             metrics_address: None,
             preparations: Default::default(),
+            finished_runs: Default::default(),
             stopping_gpus: Default::default(),
             templates: Default::default(),
             peers: None,

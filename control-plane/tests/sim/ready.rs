@@ -29,6 +29,7 @@ pub(crate) fn ready_workers(topology: &Topology) -> BTreeMap<NodeId, Vec<WorkerS
                     last_error: None,
                     usage: None,
                     start: None,
+                    rank: None,
                 });
         }
     }

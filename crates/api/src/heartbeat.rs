@@ -10,6 +10,7 @@ use mosec_types::feature::Feature;
 use mosec_types::load::LoadReport;
 use mosec_types::peers::Peers;
 use mosec_types::reach::Transport;
+use mosec_types::topology::RunId;
 use mosec_types::worker::TemplateStatus;
 use mosec_types::{Capacity, Incarnation, NodeId, StageKey, Unreachable, WorkerStatus};
 use rand::RngExt;
@@ -80,6 +81,8 @@ pub struct Heartbeats {
     /// Whether the agent removes its node when it stops.
     pub leaves_on_stop: bool,
     pub preparations: Preparations,
+    /// Receives the runs whose ranks on this node may stop, with each acknowledgement.
+    pub finished_runs: watch::Sender<BTreeSet<RunId>>,
     /// The hundredths of each GPU, by its number, that stopping replicas still use.
     pub stopping_gpus: watch::Sender<BTreeMap<u32, u32>>,
     pub templates: watch::Sender<Vec<TemplateStatus>>,
@@ -256,6 +259,7 @@ impl ControlClient {
             metrics_address,
             leaves_on_stop,
             preparations,
+            finished_runs,
             stopping_gpus,
             templates,
             peers,
@@ -311,6 +315,8 @@ impl ControlClient {
                     tracing::trace!(acknowledged = ack.seq, "heartbeat acknowledged");
                     let stages = ack.prepare.into_iter().filter_map(proto::StageRef::to_key);
                     preparations.wanted.send_replace(stages.collect());
+                    let runs = ack.finished_runs.into_iter().filter_map(|run| run.try_into().ok());
+                    finished_runs.send_replace(runs.collect());
                     if let Some(peers) = &peers {
                         for (stage, others) in ack.peers.into_iter().filter_map(proto::StagePeers::parse) {
                             peers.receive(stage, others);

@@ -159,6 +159,7 @@ async fn start_cluster(dir: &Path) -> SocketAddr {
         replica: ReplicaId(0),
         node: node.clone(),
         gpus: Vec::new(),
+        rank: None,
     };
     let topology = watch::Sender::new(Arc::new(Topology {
         version: 1,

@@ -271,6 +271,12 @@ features! {
         format: 6,
         is_needed_by: |spec| engines(spec).any(|engine| engine.image.is_some()),
     },
+    /// [`EngineSpec::nodes`] and [`EngineSpec::other_nodes`].
+    Nodes = Declaration {
+        name: "nodes",
+        format: 6,
+        is_needed_by: |spec| engines(spec).any(|engine| engine.nodes.is_some() || engine.other_nodes.is_some()),
+    },
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.

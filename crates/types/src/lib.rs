@@ -27,7 +27,7 @@ pub use id::{
 };
 pub use key::{ApiKey, KeyHash, KeyPolicy, KeySet, Rate};
 pub use reports::reach::Unreachable;
-pub use reports::worker::{StartPhase, StartProgress, WorkerState, WorkerStatus, WorkerUsage};
+pub use reports::worker::{RankState, StartPhase, StartProgress, WorkerState, WorkerStatus, WorkerUsage};
 pub use reports::{host, key_use, latency, load, peers, reach, recent, traffic, worker};
 pub use resources::{Capacity, Gpu, ResourceRequirements};
 pub use scope::Scope;

@@ -337,7 +337,7 @@ fn engine_nodes(deployment: &Deployment, route: &RouteSpec) -> Arc<[(ReplicaId, 
     let Some(stage) = route.first().filter(is_listed) else {
         return Arc::default();
     };
-    let placements = deployment.placements.iter().filter(|it| it.stage == stage);
+    let placements = deployment.request_targets().filter(|it| it.stage == stage);
     placements.map(|it| (it.replica, it.node.clone())).collect()
 }
 

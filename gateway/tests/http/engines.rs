@@ -375,6 +375,7 @@ async fn requests_that_wait_for_their_own_replica_are_no_load_for_autoscaling() 
         replica: ReplicaId(1),
         node: "a".parse().unwrap(),
         gpus: Vec::new(),
+        rank: None,
     }];
     let gateway = TestGateway::with_config(Config::default(), topology(1, vec![placed])).await;
     gateway.add_replica(key(1, 0)).await;

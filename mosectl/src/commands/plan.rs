@@ -19,6 +19,7 @@ use crate::deploy::load::SpecOptions;
 use crate::deploy::lost_jobs::{self, Next};
 use crate::deploy::{bundle, difference, identical_revision, prepare, print_warnings, routes};
 use crate::report::images::ImageReport;
+use crate::report::status::replica_label;
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
@@ -63,6 +64,9 @@ struct Report {
 struct ReplicaReport {
     stage: String,
     replica: u32,
+    /// Only for a stage with `nodes`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rank: Option<u32>,
     node: String,
     gpus: Vec<u32>,
 }
@@ -165,6 +169,7 @@ impl Report {
                 .map_or("?", |stage| &stage.name)
                 .to_owned(),
             replica: placement.replica.0,
+            rank: placement.rank.map(|rank| rank.number),
             node: placement.node.to_string(),
             gpus: placement.gpus.clone(),
         };
@@ -206,7 +211,7 @@ fn render(report: &Report) -> String {
         let gpus: Vec<_> = replica.gpus.iter().map(u32::to_string).collect();
         table.add_row([
             replica.stage.clone(),
-            replica.replica.to_string(),
+            replica_label(replica.replica, replica.rank),
             replica.node.clone(),
             if gpus.is_empty() {
                 "-".into()

@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::agent::Agent;
+use crate::supervisor::image_to_provide;
 
 /// Failures in a row after which the leader learns of the error, as for the start of a replica.
 const MAX_FAILURES: u32 = 3;
@@ -95,7 +96,7 @@ async fn prepare(
             show(progress.subscribe());
             agent
                 .containers()?
-                .provide(image, user, &secrets, &progress)
+                .provide(&image_to_provide(image, stage), user, &secrets, &progress)
                 .await?;
             PreparedCode::without_source()
         }

@@ -25,7 +25,7 @@ use mosec_telemetry::{Admin, HostProbe, now_unix_ms, register_identity, register
 use mosec_tls::{LiveIdentity, Role};
 use mosec_types::load::LoadReport;
 use mosec_types::reach::MAX_UNREACHABLE;
-use mosec_types::spec::CONTAINERS_LABEL;
+use mosec_types::spec::{CONTAINERS_LABEL, HOST_NETWORK_LABEL};
 use mosec_types::{Capacity, Topology};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -145,6 +145,9 @@ impl Service {
         let container_runtime = options.config.container_runtime;
         let mut labels = options.labels;
         labels.extend(container_runtime.map(|it| (CONTAINERS_LABEL.into(), it.name().into())));
+        if options.config.containers_host_network {
+            labels.insert(HOST_NETWORK_LABEL.into(), "true".into());
+        }
         let node = Registration {
             id: options.config.node.clone(),
             incarnation,
@@ -332,6 +335,7 @@ impl Service {
                 metrics_address,
                 leaves_on_stop: departure.is_some(),
                 preparations: Default::default(),
+                finished_runs: agent.finished_runs.clone(),
                 stopping_gpus: agent.stopping_gpus.clone(),
                 templates: agent.templates.clone(),
                 peers: Some(Arc::new(agent.clone())),

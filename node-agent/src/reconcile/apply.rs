@@ -41,6 +41,8 @@ struct RunningReplica {
     task: tokio::task::Id,
     /// GPUs that the replica uses until its task has ended.
     gpus: GpuShares,
+    /// The group of a rank.
+    group: Option<u32>,
     /// Ends the replica immediately, because one of its GPUs is lost.
     gpu_lost: CancellationToken,
 }
@@ -137,7 +139,9 @@ impl Replicas {
         for (&key, running) in &self.running {
             let keeps_sessions = |pool: Arc<Pool>| plan::keeps_sessions(topology, &pool.spec, key.0);
             let is_leaving = plan.stop.contains(&key);
-            if is_leaving && !self.agent.pool(key.0).is_some_and(keeps_sessions) {
+            // The successor of a rank starts when this one has ended.
+            let is_replaced = running.group.is_some() && running.group != self.group_of(topology, key);
+            if is_replaced || (is_leaving && !self.agent.pool(key.0).is_some_and(keeps_sessions)) {
                 self.stop(topology, key, running);
             } else {
                 running.is_leaving.send_replace(is_leaving);
@@ -243,6 +247,7 @@ impl Replicas {
                 is_leaving,
                 task: task.id(),
                 gpus,
+                group: self.group_of(topology, (key, id)),
                 gpu_lost,
             },
         );
@@ -256,6 +261,16 @@ impl Replicas {
             running.shutdown.hand_over.cancel();
         }
         running.shutdown.stop.cancel();
+    }
+
+    fn group_of(&self, topology: &Topology, (key, id): ReplicaKey) -> Option<u32> {
+        let deployment = topology.deployment(key.revision)?;
+        Some(
+            deployment
+                .placement(key.stage, id, &self.agent.config.node)?
+                .rank?
+                .group,
+        )
     }
 
     /// Returns the GPUs that the topology assigns to a replica.

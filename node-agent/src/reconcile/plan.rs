@@ -147,6 +147,7 @@ mod tests {
             replica: ReplicaId(*replica),
             node: node(name),
             gpus: Vec::new(),
+            rank: None,
         });
         Deployment::new(Revision(revision), spec, phase, placements.collect())
     }

@@ -8,9 +8,9 @@ use mosec_dispatch::retry::WorkerEnd;
 use mosec_provision::code::PreparedCode;
 use mosec_provision::containers::{Container, Containers, Launch, Plan};
 use mosec_provision::secrets::StageSecrets;
-use mosec_types::StartPhase;
 use mosec_types::resources::VISIBLE_DEVICES;
 use mosec_types::spec::ImageSpec;
+use mosec_types::{StageSpec, StartPhase};
 use tokio::sync::watch;
 
 use super::engine_report::EngineEnd;
@@ -27,6 +27,14 @@ pub(super) const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
 const RUNTIME_ERROR: i32 = 125;
 const NO_PROGRAM: i32 = 127;
 const KILLED: i32 = 137;
+
+/// A container in the network of its host gets its port as an argument, so its image need not expose one.
+pub(crate) fn image_to_provide(image: &ImageSpec, stage: &StageSpec) -> ImageSpec {
+    ImageSpec {
+        port: stage.nodes().map(|_| 0).or(image.port),
+        ..image.clone()
+    }
+}
 
 impl Agent {
     /// Returns whether this is the agent of `python server.py`.
@@ -52,7 +60,8 @@ impl Replica {
     ) -> anyhow::Result<Inputs> {
         let progress = watch::Sender::default();
         let user = (&self.pool.spec.name, self.pool.stage.revision);
-        let provided = self.agent.containers()?.provide(image, user, secrets, &progress);
+        let image = image_to_provide(image, &self.stage);
+        let provided = self.agent.containers()?.provide(&image, user, secrets, &progress);
         let image =
             report.during_with_line(provided, || StartPhase::Downloading, || progress.borrow().clone());
         Ok(Inputs {
@@ -82,6 +91,12 @@ impl Replica {
         let Some(image) = &inputs.image else {
             return Ok(None);
         };
+        // The label that the planner follows is not enough, because `--label` can set it.
+        let uses_host_network = self.stage.nodes().is_some();
+        anyhow::ensure!(
+            !uses_host_network || self.agent.config.containers_host_network,
+            "a container with `nodes` needs the network of this host: start its agent with --containers-host-network"
+        );
         let mut variables = self.stage.env_of(self.id).cloned().unwrap_or_default();
         variables.retain(|name, _| !name.starts_with("MOSEC_INTERNAL_"));
         if self.agent.is_of_script() {
@@ -103,6 +118,7 @@ impl Replica {
                 ("mosec.replica", self.id.to_string()),
             ],
             shared_bytes: crate::host::memory_bytes() as u64 / 2,
+            uses_host_network,
         };
         self.agent.containers()?.begin(plan).map(Some)
     }

@@ -19,6 +19,8 @@ pub(super) enum StartFailure {
     MissingProgram,
     /// Its process has ended, and only its output has the cause.
     EarlyEnd,
+    /// Its `start_timeout` has expired.
+    Timeout,
 }
 
 impl EngineEnd {
@@ -49,6 +51,9 @@ impl StartFailure {
         }
         if report.contains("read its output") {
             return Some(Self::EarlyEnd);
+        }
+        if report.starts_with("the engine was not ready within") {
+            return Some(Self::Timeout);
         }
         None
     }

@@ -11,6 +11,7 @@ use super::fork::Template;
 use super::inputs::Inputs;
 use super::process::{Process, worker_spec};
 use super::progress::StartReport;
+use super::rank::Membership;
 use super::recycle::RecycleLimits;
 use super::replica::{Replica, ShutdownTokens};
 use super::run::StartedProcess;
@@ -24,7 +25,7 @@ use crate::pool::worker::Worker;
 pub(crate) async fn supervise(replica: Replica, templates: Arc<Templates>, shutdown: ShutdownTokens) {
     let stop = &shutdown.stop;
     let guard = replica.pool.register_replica(replica.id);
-    guard.set_starting(true);
+    guard.set_starting(replica.gets_requests());
     let mut backoff = BackOff::default();
     let mut generation = Generation::default();
     let mut replacement = None;
@@ -45,12 +46,21 @@ pub(crate) async fn supervise(replica: Replica, templates: Arc<Templates>, shutd
                 suspicion.take(),
             )
             .await;
+        replica.leave_group();
         replacement = end.replacement.take();
         let is_planned = stop.is_cancelled() || (replacement.is_some() && !end.is_broken);
         if is_planned && end.request_ids.is_some() {
             replica.add_message(&end.with_request_ids(format!("ended: {}", end.error)));
         }
         if is_planned {
+            continue;
+        }
+        // The rank that has failed counts the failure and pauses, and this one waits for it.
+        if end.is_interrupted {
+            has_failed = true;
+            guard.set_starting(replica.gets_requests() && end.ready_for.is_some());
+            replica.add_message(&end.with_request_ids(format!("ended: {}", end.error)));
+            replica.update(|status| status.restarts += 1);
             continue;
         }
         suspicion = end.suspicion.take();
@@ -76,7 +86,7 @@ pub(crate) async fn supervise(replica: Replica, templates: Arc<Templates>, shutd
         } else {
             backoff.next_pause(end.ready_for)
         };
-        guard.set_starting(is_worth_waiting(end.ready_for, pause));
+        guard.set_starting(replica.gets_requests() && is_worth_waiting(end.ready_for, pause));
         // If the same error occurs again, its traceback is not repeated.
         let error = if end.error == last_error {
             worker::without_traceback(&end.error)
@@ -141,9 +151,13 @@ impl Replica {
                     is_reused,
                 } = self.find_origin(templates, &report, suspicion.is_none()).await?;
                 self.wait_for_left_containers(&report).await;
+                let member = self.join_group(&report).await;
                 let permit = self.shared.start_limiter.acquire(&self.pool);
                 let permit = report.during(permit, || StartPhase::Waiting).await;
-                let error = match self.start_process(generation, &inputs, template.as_ref()).await {
+                let error = match self
+                    .start_process(generation, &inputs, template.as_ref(), member)
+                    .await
+                {
                     Ok(started) => return Ok((started, inputs, permit)),
                     Err(error) => format!("{error:#}"),
                 };
@@ -170,6 +184,7 @@ impl Replica {
         generation: Generation,
         inputs: &Arc<Inputs>,
         template: Option<&Arc<Template>>,
+        member: Option<Membership>,
     ) -> anyhow::Result<StartedProcess> {
         use anyhow::Context as _;
         let arena = self
@@ -205,6 +220,7 @@ impl Replica {
             self,
             calls.as_ref().map(|socket| &socket.spec),
             launch.as_ref(),
+            member.as_ref(),
         )?) {
             // The process has already ended. `supervise_process` finds the reason, which is more useful than this error.
             Err(ControlError::Closed) => {}
@@ -218,6 +234,7 @@ impl Replica {
             control,
             capture,
             calls,
+            member,
         })
     }
 }

@@ -1,7 +1,8 @@
 //! Keeps replicas running. The [`lifecycle`] of each [`replica`] starts its worker [`process`], and replaces it when it ends.
 //!
 //! [`run`] watches one process, [`stop`] ends it, and [`exit`] explains its end, for an engine from its [`engine_report`].
-//! With `preload`, the process is a [`fork`] of a [`template`]. With `image`, it runs a [`container`].
+//! With `preload`, the process is a [`fork`] of a [`template`]. With `image`, it runs a [`container`]. With `nodes`, it is one
+//! [`rank`] of its replica.
 
 mod backoff;
 mod container;
@@ -14,6 +15,7 @@ mod lifecycle;
 mod model_files;
 mod process;
 mod progress;
+mod rank;
 mod recycle;
 mod replica;
 mod run;
@@ -28,6 +30,7 @@ mod template;
 mod threads;
 mod worker_metrics;
 
+pub(crate) use container::image_to_provide;
 pub(crate) use lifecycle::supervise;
 pub(crate) use replica::{Replica, ShutdownTokens};
 pub(crate) use shared::SupervisorsShared;

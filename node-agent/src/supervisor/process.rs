@@ -25,6 +25,7 @@ use tokio::process::{Child, ChildStderr, ChildStdout, Command};
 use super::exit::{Exit, describe_exit, describe_lost_status};
 use super::fork::{Fork, Template};
 use super::inputs::Inputs;
+use super::rank::Membership;
 use super::replica::Replica;
 use super::worker_metrics::MetricsSocket;
 use crate::calls::CallsSpec;
@@ -63,6 +64,8 @@ const DIRECTORY_REMARK: &str =
 const HEALTH_REMARK: &str = " (`health_contains` needs a newer `mosec` package in this Python interpreter)";
 /// The same for an engine with an image, whose arguments must never run on the host. It precedes all others.
 const IMAGE_REMARK: &str = " (`image` needs a newer `mosec` package in this Python interpreter)";
+/// The same for an engine with `nodes`. It follows all others.
+const NODES_REMARK: &str = " (`nodes` needs a newer `mosec` package in this Python interpreter)";
 
 /// Configuration that a worker process receives.
 #[derive(Serialize)]
@@ -105,6 +108,8 @@ struct WorkerSpec<'a> {
     calls: Option<&'a CallsSpec>,
     #[serde(skip_serializing_if = "Option::is_none")]
     container: Option<&'a Launch>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rank: Option<&'a Membership>,
 }
 
 /// Returns the first message for a worker: its configuration as JSON.
@@ -113,6 +118,7 @@ pub(crate) fn worker_spec(
     replica: &Replica,
     calls: Option<&CallsSpec>,
     container: Option<&Launch>,
+    rank: Option<&Membership>,
 ) -> serde_json::Result<String> {
     let routes = &replica.pool.spec.routes;
     let index = replica.pool.stage.stage;
@@ -120,7 +126,11 @@ pub(crate) fn worker_spec(
     // A container has its own files anyway.
     stage.private_directory &= container.is_none();
     if let Some(engine) = &mut stage.engine {
+        if let Some(command) = engine.other_nodes.take().filter(|_| !replica.gets_requests()) {
+            engine.command = command;
+        }
         let remarks = [
+            (rank.is_some(), NODES_REMARK),
             (stage.private_directory, DIRECTORY_REMARK),
             (!engine.health_contains.is_empty(), HEALTH_REMARK),
             (container.is_some(), IMAGE_REMARK),
@@ -165,6 +175,7 @@ pub(crate) fn worker_spec(
             .then(|| replica.agent.config.devices.len() > 1 || !stage.has_one_env()),
         calls,
         container,
+        rank,
         umask: mosec_telemetry::original_umask(),
     })
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_types::topology::Rank;
 use mosec_types::{ReplicaId, StageSpec};
 use tokio_util::sync::CancellationToken;
 
@@ -24,6 +25,8 @@ pub(crate) struct Replica {
     pub(crate) log: Option<Arc<WorkerLog>>,
     /// Numbers of the GPUs that are reserved for the replica.
     pub(crate) gpus: Vec<u32>,
+    /// Set if the stage has `nodes`. Only the topology has the current run.
+    pub(super) rank: Option<Rank>,
     /// Maximum memory of the process, in bytes.
     pub(crate) memory_limit: Option<u64>,
     pub(crate) drain_timeout: Duration,

@@ -16,6 +16,8 @@ pub(super) struct RunEnd {
     pub(super) is_broken: bool,
     /// Set if `preload` may have caused the failure.
     pub(super) suspicion: Option<Suspicion>,
+    /// Whether this is a rank that has ended only because of another one.
+    pub(super) is_interrupted: bool,
 }
 
 impl RunEnd {
@@ -28,6 +30,7 @@ impl RunEnd {
             replacement: None,
             is_broken: false,
             suspicion: None,
+            is_interrupted: false,
         }
     }
 

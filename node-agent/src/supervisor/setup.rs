@@ -35,6 +35,7 @@ impl Replica {
                 .as_ref()
                 .map(|logs| Arc::new(logs.open((key, id), &spec.name, &stage.name, &config.node))),
             gpus: placement.map(|at| at.gpus.clone()).unwrap_or_default(),
+            rank: placement.and_then(|at| at.rank),
             // The limit includes the arena, because the kernel counts each of its pages for the process that first writes to it.
             memory_limit: declared.map(|bytes| {
                 let large = if spec.has_large_payloads() {

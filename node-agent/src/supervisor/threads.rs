@@ -73,6 +73,7 @@ mod tests {
                 replica: ReplicaId(replica),
                 node: node(letter),
                 gpus: Vec::new(),
+                rank: None,
             });
             Deployment::new(
                 Revision(revision),

@@ -39,6 +39,14 @@ class ContainerSpec(TypedDict):
     env_file: str
 
 
+class RankSpec(TypedDict):
+    """`Membership` in node-agent/src/supervisor/rank.rs."""
+
+    number: int
+    leader: str
+    leader_port: int
+
+
 class WorkerSpec(TypedDict, total=False):
     source: dict[str, Any]
     stage: StageSpec
@@ -60,3 +68,4 @@ class WorkerSpec(TypedDict, total=False):
     several_gpus: bool
     calls: dict[str, Any]
     container: ContainerSpec
+    rank: RankSpec

@@ -36,6 +36,7 @@ _PRELOAD_REMARK = " (`preload` needs a newer `mosec` package in this Python inte
 _DIRECTORY_REMARK = " (`private_directory` needs a newer `mosec` package in this Python interpreter)"
 _HEALTH_REMARK = " (`health_contains` needs a newer `mosec` package in this Python interpreter)"
 _IMAGE_REMARK = " (`image` needs a newer `mosec` package in this Python interpreter)"
+_NODES_REMARK = " (`nodes` needs a newer `mosec` package in this Python interpreter)"
 
 
 def main() -> int:
@@ -69,7 +70,7 @@ def main() -> int:
     if (engine := stage.get("engine")) is not None:
         from mosec._engines import engine_process
 
-        for remark in (_IMAGE_REMARK, _HEALTH_REMARK, _DIRECTORY_REMARK):
+        for remark in (_IMAGE_REMARK, _HEALTH_REMARK, _DIRECTORY_REMARK, _NODES_REMARK):
             engine["command"] = engine["command"].removeprefix(f"'{remark}' ")
         return engine_process.run(channel, spec)
     if not fork:

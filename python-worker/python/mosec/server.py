@@ -231,6 +231,8 @@ class Server:
         image: str | None = None,
         port: int | None = None,
         image_secret: str | None = None,
+        nodes: int | None = None,
+        other_nodes: str | None = None,
     ) -> Engine:
         """Serves each route and all paths below it with an HTTP server such as vLLM or an ASGI app. Returns the stage.
 
@@ -255,6 +257,9 @@ class Server:
         `image`: runs the server in a container of Docker or Podman, and `command` then has the arguments after the
         image. `port`: its port inside the container, by default the only one that the image exposes. `image_secret`:
         name of a secret with "USER:PASSWORD" for the registry.
+
+        `nodes`: on a cluster, each replica runs on this many nodes, and `command` may contain `{rank}`, `{leader}` and
+        `{leader_port}`. `other_nodes`: the command for all ranks except 0.
         """
         paths = to_paths(route, is_engine=True)
         engine = Engine(**select(Engine, locals()))

@@ -58,6 +58,12 @@ impl LocalNode {
         forward_grace: Duration,
         tracer: Option<Tracer>,
     ) -> anyhow::Result<Self> {
+        if let Some(stage) = spec.stage_with_nodes() {
+            anyhow::bail!(
+                "stage {} has `nodes`, but a script runs on one host: use `mosectl deploy`, or remove `nodes`",
+                stage.name
+            );
+        }
         super::cluster_settings::remove(&mut spec);
         super::gpus::assign(&mut spec.stages);
         let metrics = mosec_telemetry::MetricsRegistry::default();
@@ -175,6 +181,7 @@ fn static_topology(spec: PipelineSpec, node: NodeId) -> Topology {
             replica: ReplicaId(replica),
             node: node.clone(),
             gpus: Vec::new(),
+            rank: None,
         }));
     }
     let local_node = Node {

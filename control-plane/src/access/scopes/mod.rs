@@ -7,7 +7,7 @@
 pub(crate) mod hide;
 pub(crate) mod routes;
 
-use mosec_types::{PipelineName, Scope};
+use mosec_types::{PipelineName, PipelineSpec, Scope};
 use tonic::{Code, Status};
 
 use super::Caller;
@@ -81,6 +81,17 @@ pub(crate) fn check_pipeline(scope: &Scope, pipeline: &str) -> Result<(), Status
     Err(Status::permission_denied(format!(
         "pipeline {name} is outside your pipelines ({scope}): choose one of them, or ask an admin for a token whose \
          --pipelines include {name}"
+    )))
+}
+
+/// Returns an error if a stage has `nodes`, because its ranks open ports to the network without any authentication.
+pub(crate) fn check_nodes(spec: &PipelineSpec) -> Result<(), Status> {
+    let Some(stage) = spec.stage_with_nodes() else {
+        return Ok(());
+    };
+    Err(Status::permission_denied(format!(
+        "stage {} has `nodes`, which a deployer that is limited to some pipelines may not use: ask an admin to deploy it",
+        stage.name
     )))
 }
 

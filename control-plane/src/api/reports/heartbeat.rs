@@ -5,6 +5,7 @@ use futures_util::{StreamExt as _, stream};
 use mosec_api::proto;
 use mosec_api::proto::heartbeat_reply::Reply;
 use mosec_scheduler::reconcile::Heartbeat;
+use mosec_scheduler::reconcile::runs::finished_runs;
 use mosec_scheduler::reports::lease::{AgentSettings, LeaseError};
 use mosec_types::feature::Feature;
 use mosec_types::host::HostReport;
@@ -84,11 +85,16 @@ impl HeartbeatResponder {
 
 impl Api {
     fn acknowledge(&self, node: &NodeId, seq: u64, prepare: Vec<StageKey>) -> proto::HeartbeatAck {
+        let model = self.model.borrow().clone();
+        let finished = self
+            .leadership
+            .read(|state| finished_runs(&model, &state.leases, node));
         proto::HeartbeatAck {
             seq,
             logs: self.relay.pending_requests(node),
             prepare: prepare.into_iter().map(Into::into).collect(),
             peers: Vec::new(),
+            finished_runs: finished.into_iter().flatten().map(Into::into).collect(),
         }
     }
 

@@ -120,9 +120,13 @@ pub(super) fn count_stage_replicas<'a>(
                 .entry((&spec.name, stage.name.as_str(), state))
                 .or_default() += i64::from(count);
         };
-        for placement in &deployment.placements {
+        for placement in deployment.request_targets() {
             if let Some(stage) = spec.stage(placement.stage) {
-                add(stage, replica_state(deployment.revision, placement), 1);
+                // A replica on several nodes is ready only if all its ranks are.
+                let ranks = placement.group_in(&deployment.placements);
+                let mut states = ranks.map(|rank| replica_state(deployment.revision, rank));
+                let ready = WorkerState::Ready.name();
+                add(stage, states.find(|&state| state != ready).unwrap_or(ready), 1);
             }
         }
         if deployment.phase.needs_replicas() {

@@ -8,6 +8,7 @@ mod host;
 mod key;
 mod load;
 mod peers;
+mod rank;
 mod reach;
 mod recent;
 mod resources;

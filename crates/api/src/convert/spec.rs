@@ -428,6 +428,8 @@ impl From<&EngineSpec> for proto::EngineSpec {
             health_contains: engine.health_contains.clone(),
             busy_status: engine.busy_status,
             image: engine.image.clone().map(Into::into),
+            nodes: engine.nodes,
+            other_nodes: engine.other_nodes.clone(),
         }
     }
 }
@@ -443,6 +445,8 @@ impl TryFrom<proto::EngineSpec> for EngineSpec {
             health_contains: message.health_contains,
             busy_status: message.busy_status,
             image: message.image.map(Into::into),
+            nodes: message.nodes,
+            other_nodes: message.other_nodes,
             start_timeout: Duration::from_millis(message.start_timeout_ms),
             affinity: affinity.transpose()?,
             include_usage: message.include_usage,

@@ -43,6 +43,24 @@ prop_compose! {
     }
 }
 
+/// Derives a rank in any phase, or none, from a random number.
+fn rank_for(random: u32) -> Option<mosec_types::topology::Rank> {
+    use mosec_types::topology::{GroupRun, Rank, RunId, RunPhase};
+    let id = RunId {
+        version: random.into(),
+        port: random as u16,
+    };
+    let phases = [RunPhase::Starting, RunPhase::Serving, RunPhase::Stopping];
+    let run = phases
+        .get(random as usize % 5)
+        .map(|&phase| GroupRun { id, phase });
+    (random % 5 != 4).then_some(Rank {
+        number: random / 5,
+        group: random / 7,
+        run,
+    })
+}
+
 prop_compose! {
     fn engine()(
         (command, health) in ("[a-z {}]{1,9}", "/[a-z]{0,6}"),
@@ -53,13 +71,14 @@ prop_compose! {
         sessions in prop::option::of("cookie|(header|field):[a-zA-Z-]{1,9}"),
         health_contains in prop::collection::vec("[A-Z]{1,6}", 0..3),
         busy_status in prop::option::of(400..600_u32),
+        (nodes, other_nodes) in (option::of(2..9_u32), option::of("[a-z {}]{1,9}")),
         image in prop::option::of(("[a-z]{1,6}", "[a-f]{0,2}", "[0-9]{0,2}", prop::option::of(1..9_u32))),
     ) -> EngineSpec {
         let sessions = sessions.map(|text| text.try_into().unwrap());
         let rules = EngineRules { strict_health, safe_retries, check_forwarded, redirect_root };
         let affinity = affinity.map(|text| text.try_into().unwrap());
         let image = image.map(|(name, digest, local_id, port)| mosec_types::spec::ImageSpec { name, digest, local_id, port });
-        EngineSpec { host_header: include_usage.then(|| "localhost".into()), image, command, health, start_timeout, affinity, rules, include_usage, sticky_responses, sessions, health_contains, busy_status }
+        EngineSpec { host_header: include_usage.then(|| "localhost".into()), image, nodes, other_nodes, command, health, start_timeout, affinity, rules, include_usage, sticky_responses, sessions, health_contains, busy_status }
     }
 }
 
@@ -157,7 +176,7 @@ prop_compose! {
         placements in vec((any::<u16>(), any::<u32>(), "[a-z]{1,5}", vec(any::<u32>(), 0..3)), 0..5),
     ) -> Deployment {
         let placement = |(stage, replica, node, gpus): (u16, u32, String, Vec<u32>)| Placement {
-            stage: StageIndex(stage), replica: ReplicaId(replica), node: NodeId::new(node).unwrap(), gpus,
+            stage: StageIndex(stage), replica: ReplicaId(replica), node: NodeId::new(node).unwrap(), gpus, rank: rank_for(replica),
         };
         let placements = placements.into_iter().map(placement).collect();
         Deployment { revision: Revision(revision), spec: Arc::new(spec), phase, replicas, weight, placements, activity }
@@ -219,7 +238,11 @@ prop_compose! {
         let start = start.map(|(phase, elapsed, last_line)| StartProgress { phase, elapsed, last_line });
         let stage = StageKey { revision: Revision(revision), stage: StageIndex(stage) };
         let usage = usage.map(|(memory_bytes, cpu_percent)| WorkerUsage { memory_bytes, cpu_percent });
-        WorkerStatus { stage, replica: ReplicaId(replica), state, pid, restarts, failed_starts, failing, flaky, last_error, usage, start, warnings, unused_gpus }
+        let rank = rank_for(replica).map(|rank| match rank.run {
+            None => mosec_types::RankState::Waiting,
+            Some(run) => mosec_types::RankState::Running { number: rank.number, run: run.id },
+        });
+        WorkerStatus { stage, replica: ReplicaId(replica), rank, state, pid, restarts, failed_starts, failing, flaky, last_error, usage, start, warnings, unused_gpus }
     }
 }
 
@@ -313,6 +336,7 @@ fn valid_topology() -> proto::Topology {
             replica: 1,
             node: "n".into(),
             gpus: Vec::new(),
+            rank: None,
         }],
         ..Default::default()
     };

@@ -175,6 +175,7 @@ impl From<&Placement> for proto::Placement {
             replica: placement.replica.0,
             node: placement.node.to_string(),
             gpus: placement.gpus.clone(),
+            rank: placement.rank.map(Into::into),
         }
     }
 }
@@ -188,6 +189,7 @@ impl TryFrom<proto::Placement> for Placement {
             replica: ReplicaId(message.replica),
             node: parse("node", message.node)?,
             gpus: message.gpus,
+            rank: message.rank.map(TryInto::try_into).transpose()?,
         })
     }
 }

@@ -34,6 +34,7 @@ impl From<&WorkerStatus> for proto::WorkerStatus {
             flaky: worker.flaky,
             warnings: worker.warnings.clone(),
             unused_gpus: worker.unused_gpus.clone(),
+            rank: worker.rank.map(Into::into),
             last_error: worker.last_error.as_deref().map(trim_error),
             usage: worker.usage.map(|usage| proto::WorkerUsage {
                 memory_bytes: usage.memory_bytes,
@@ -82,6 +83,7 @@ impl TryFrom<proto::WorkerStatus> for WorkerStatus {
             start: message.start.and_then(start_progress),
             warnings: Vec::new(),
             unused_gpus: message.unused_gpus.into_iter().take(MAX_GPUS).collect(),
+            rank: message.rank.map(TryInto::try_into).transpose()?,
         };
         for warning in &message.warnings {
             status.add_warning(warning);

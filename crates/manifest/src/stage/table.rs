@@ -9,7 +9,7 @@ use mosec_types::StageSpec;
 use mosec_types::resources::{MAX_GPUS, WHOLE_CPU, WHOLE_GPU};
 use mosec_types::spec::{
     DEFAULT_ATTEMPTS, DEFAULT_HEALTH_PATH, EngineRules, IMAGE_SECRET, MAX_ATTEMPTS, MAX_BATCH_SIZE,
-    MAX_CONCURRENCY, MAX_REPLICAS, MAX_SPREADS, SecretUse, normalize_host,
+    MAX_CONCURRENCY, MAX_NODES_PER_REPLICA, MAX_REPLICAS, MAX_SPREADS, SecretUse, normalize_host,
 };
 use serde_json::json;
 
@@ -29,6 +29,7 @@ pub static ALL: LazyLock<Vec<Setting>> = LazyLock::new(|| {
         placement(),
         limits(),
         engines(),
+        several_nodes(),
         containers(),
     ];
     groups.into_iter().flatten().collect()
@@ -382,6 +383,26 @@ fn engines() -> Vec<Setting> {
                     .sticky_responses
                     .then(|| Shown::plain(true))
             }),
+    ]
+}
+
+/// Settings of an engine whose replicas run on several nodes.
+fn several_nodes() -> Vec<Setting> {
+    vec![
+        Key::count("nodes")
+            .with("minimum", 2)
+            .with("maximum", MAX_NODES_PER_REPLICA)
+            .help(
+                "Number of nodes on which each replica runs. Resources apply to each node. The command \
+                 may contain `{rank}`, `{leader}` and `{leader_port}`.",
+            )
+            .read_for_engine(|engine, count| engine.nodes = Some(count))
+            .show(|stage| stage.nodes().map(Shown::plain)),
+        Key::text("other_nodes")
+            .with("minLength", 1)
+            .help("Command for all nodes of a replica except the first. The default is `engine`.")
+            .read_for_engine(|engine, command| engine.other_nodes = Some(command))
+            .show(|stage| stage.engine.as_ref()?.other_nodes.clone().map(Shown::plain)),
     ]
 }
 

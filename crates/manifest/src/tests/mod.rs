@@ -239,6 +239,8 @@ fn an_engine_needs_only_its_command() {
         health_contains: Vec::new(),
         busy_status: None,
         image: None,
+        nodes: None,
+        other_nodes: None,
         sessions: None,
     };
     assert_eq!(spec.stages, [StageSpec::with_engine("qwen", engine)]);
@@ -295,6 +297,8 @@ routes:
         health_contains: vec!["READY".into()],
         busy_status: Some(409),
         image: None,
+        nodes: None,
+        other_nodes: None,
         sessions: Some(mosec_types::spec::Sessions::Field("taskId".into())),
         rules: EngineRules {
             strict_health: true,

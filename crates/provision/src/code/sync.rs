@@ -153,6 +153,7 @@ mod tests {
                 replica: ReplicaId(1),
                 node: node(placed),
                 gpus: Vec::new(),
+                rank: None,
             }];
             second.revision = Revision(2);
             second.phase = phase;

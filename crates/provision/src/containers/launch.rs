@@ -42,6 +42,8 @@ pub struct Plan<'a> {
     pub labels: Vec<(&'static str, String)>,
     /// Size of `/dev/shm` if the stage has no `memory`. PyTorch needs more than the default of 64 MiB.
     pub shared_bytes: u64,
+    /// Only with the permission of the operator, because the container can then reach all that listens on the host.
+    pub uses_host_network: bool,
 }
 
 /// The command for a container, which `_engines/container.py` completes with a free port and the arguments.
@@ -78,6 +80,9 @@ impl Plan<'_> {
                 .map(|(key, value)| format!("--label={key}={value}")),
         );
         options.extend(self.resources(runtime));
+        if self.uses_host_network {
+            options.push("--network=host".into());
+        }
 
         let mut mounts = self.models.mounts.clone();
         let mut variables = self.models.variables.clone();
@@ -221,6 +226,7 @@ mod tests {
             gpus: gpus.iter().map(|&id| id.into()).collect(),
             labels: Vec::new(),
             shared_bytes: 1,
+            uses_host_network: false,
         };
         plan.launch(runtime, "c").unwrap()
     }

@@ -171,6 +171,7 @@ fn topology(history: u64) -> Topology {
         replica: ReplicaId(1),
         node: "here".parse().unwrap(),
         gpus: Vec::new(),
+        rank: None,
     }];
     topology.history = HistoryId::new(history).map(ClusterHistory::new);
     Arc::make_mut(&mut topology.deployments[0].spec).stages[0].secrets = uses(false);

@@ -64,6 +64,7 @@ impl<'a> Attempt<'a> {
             replica,
             node,
             gpus,
+            rank: None,
         };
         self.added.push(placement.clone());
         self.planner.add_placement(placement, spec);

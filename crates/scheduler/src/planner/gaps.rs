@@ -58,6 +58,7 @@ impl Planner<'_> {
                 replica,
                 node,
                 gpus,
+                rank: None,
             },
             spec,
         );

@@ -19,10 +19,13 @@
 //!
 //! `spread` and `anti_affinity` apply to all placements of a revision, including the old placements of replicas that
 //! are moving. Placements of other revisions do not count.
+//!
+//! The replicas of a stage with `nodes` have a placement for each rank. [`groups`] has their rules.
 
 pub mod failures;
 mod first_replicas;
 pub(crate) mod gaps;
+mod groups;
 mod layout;
 mod moves;
 pub mod occupied;
@@ -34,14 +37,14 @@ pub mod usage;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mosec_types::feature::Feature;
-use mosec_types::spec::{CONTAINER_RUNTIMES, CONTAINERS_LABEL};
+use mosec_types::spec::{CONTAINER_RUNTIMES, CONTAINERS_LABEL, HOST_NETWORK_LABEL};
 use mosec_types::topology::{Deployment, Node, NodeHealth, Placement};
 use mosec_types::{NodeId, PipelineSpec, ReplicaId, StageIndex, StageSpec};
 
 use self::layout::{Layout, label_value};
 use self::occupied::Occupied;
 use self::partitions::Partitions;
-pub use self::unplaced::{Obstacle, Unplaced};
+pub use self::unplaced::{NodeShortage, Obstacle, Unplaced};
 pub use self::usage::{Shortage, Usage};
 
 /// The planner's input.
@@ -98,7 +101,7 @@ impl Avoid {
     }
 
     fn is_stranded(&self, at: &Placement) -> bool {
-        self.link_obstacle(at.stage, &at.node).is_some()
+        at.gets_requests() && self.link_obstacle(at.stage, &at.node).is_some()
     }
 
     fn feature_obstacle(&self, node: &NodeId) -> Option<Obstacle> {
@@ -153,7 +156,8 @@ pub fn plan(input: Input<'_>) -> Plan {
 
 fn plan_stages(input: Input<'_>) -> Plan {
     let plan = plan_from(input, &input.deployment.placements);
-    if plan.coverage == Coverage::Complete || input.deployment.spec.stages.len() == 1 {
+    let spec = &input.deployment.spec;
+    if plan.coverage == Coverage::Complete || spec.stages.len() == 1 || spec.stage_with_nodes().is_some() {
         return plan;
     }
     // Replicas that are stuck would move in circles between the nodes with failures.
@@ -170,21 +174,36 @@ fn plan_from(input: Input<'_>, current: &[Placement]) -> Plan {
     let mut planner = Planner::new(input, current);
     // Keep existing replicas before placing new ones. New ones are then placed near their neighbors, and only use
     // free resources.
-    let stages = input.deployment.stages();
-    let missing: Vec<_> = stages
-        .map(|(stage, spec)| (stage, spec, planner.keep_replicas(stage, spec)))
+    let (with_nodes, others): (Vec<_>, Vec<_>) = input
+        .deployment
+        .stages()
+        .partition(|(_, spec)| spec.nodes().is_some());
+    let missing_groups: Vec<_> = with_nodes
+        .iter()
+        .map(|&(stage, spec)| (stage, spec, planner.keep_groups(stage, spec)))
+        .collect();
+    let missing: Vec<_> = others
+        .iter()
+        .map(|&(stage, spec)| (stage, spec, planner.keep_replicas(stage, spec)))
         .collect();
     // The resources of other revisions matter only for new placements, and are costly to copy in a large cluster.
-    if missing.iter().any(|(_, _, replicas)| !replicas.is_empty()) || !input.avoid.stuck.is_empty() {
+    if missing.iter().any(|(_, _, replicas)| !replicas.is_empty())
+        || missing_groups.iter().any(|(_, _, replicas)| !replicas.is_empty())
+        || !input.avoid.stuck.is_empty()
+    {
         planner.count_usage();
+    }
+    // Groups come first, because they are the hardest to fit.
+    for (stage, spec, replicas) in missing_groups {
+        planner.place_groups(stage, spec, replicas);
     }
     for (stage, spec, replicas) in missing {
         planner.place_replicas(stage, spec, replicas);
     }
-    for (stage, spec) in input.deployment.stages() {
+    for &(stage, spec) in &others {
         planner.move_stuck_replicas(stage, spec);
     }
-    for (stage, spec) in input.deployment.stages() {
+    for &(stage, spec) in &others {
         planner.close_gap(stage, spec);
     }
     planner.avoid_occupied_gpus();
@@ -212,7 +231,8 @@ fn coverage(input: Input<'_>, plan: &Plan) -> Coverage {
     };
     let of_stage = |(stage, _)| {
         let replicas = plan.placements.iter().filter(|at| at.stage == stage);
-        replicas.map(of_replica).min().unwrap_or(Coverage::Missing)
+        let of_group = |at: &Placement| at.group_in(&plan.placements).map(of_replica).max();
+        replicas.filter_map(of_group).min().unwrap_or(Coverage::Missing)
     };
     let stages = deployment
         .stages()
@@ -226,6 +246,12 @@ fn label_obstacle(spec: &StageSpec, node: &Node) -> Option<Obstacle> {
         || label_value(node, CONTAINERS_LABEL).is_some_and(|it| CONTAINER_RUNTIMES.contains(&it));
     if spec.image().is_some() && !runs_containers() {
         return Some(Obstacle::NoContainers);
+    }
+    if spec.image().is_some()
+        && spec.nodes().is_some()
+        && label_value(node, HOST_NETWORK_LABEL) != Some("true")
+    {
+        return Some(Obstacle::NoHostNetwork);
     }
     spec.node_selector.iter().find_map(|(key, wanted)| {
         let found = label_value(node, key);
@@ -455,10 +481,14 @@ impl<'a> Planner<'a> {
                         replica,
                         node,
                         gpus,
+                        rank: None,
                     };
                     self.add_placement(placement, spec);
                 }
-                None => self.record_unplaced(stage, spec, replica),
+                None => {
+                    let unplaced = self.explain_unplaced(stage, spec, replica);
+                    self.plan.unplaced.push(unplaced);
+                }
             }
         }
     }
@@ -505,7 +535,7 @@ impl<'a> Planner<'a> {
         self.add_placement(Placement { node, gpus, ..*from }, spec);
     }
 
-    fn record_unplaced(&mut self, stage: StageIndex, spec: &StageSpec, replica: ReplicaId) {
+    fn explain_unplaced(&self, stage: StageIndex, spec: &StageSpec, replica: ReplicaId) -> Unplaced {
         let reason = |node: &Node| {
             let full = || self.usage.fit(node, &spec.needs).err().map(Obstacle::Full);
             self.obstacle(stage, spec, node)
@@ -514,12 +544,13 @@ impl<'a> Planner<'a> {
                 .map(|obstacle| (node.id.clone(), obstacle))
         };
         let reasons = self.input.nodes.values().filter_map(reason).collect();
-        self.plan.unplaced.push(Unplaced {
+        Unplaced {
             stage,
             name: spec.name.clone(),
             replica,
             reasons,
-        });
+            shortage: None,
+        }
     }
 
     /// Returns the best node for a replica among those that `allowed` accepts, and the GPUs to use there.

@@ -64,6 +64,8 @@ impl Planner<'_> {
             let revision = self.input.deployment.revision;
             // The replicas of other nodes move anyway.
             node.health == NodeHealth::Up
+                // A rank cannot move without the others.
+                && at.rank.is_none()
                 && !node.draining
                 // Its replica still serves on the old node, which must not become its target.
                 && !self.input.arriving.contains(at)

@@ -87,7 +87,10 @@ pub(crate) fn stranded<'a>(
     is_open: impl Fn(Option<&NodeId>, &NodeId) -> bool,
 ) -> BTreeSet<Site<'a>> {
     let is_first = |stage| spec.routes.iter().any(|route| route.first() == Some(stage));
-    let sites = placements.into_iter().map(|at| (at.stage, &at.node));
+    let sites = placements
+        .into_iter()
+        .filter(|at| at.gets_requests())
+        .map(|at| (at.stage, &at.node));
     let (mut found, mut usable): (BTreeSet<_>, BTreeSet<_>) =
         sites.partition(|&(stage, node)| is_first(stage) && !is_open(None, node));
     let sends_first = matches!(mover, Mover::Sender);
@@ -151,7 +154,10 @@ fn plan_for_gateways(input: Input<'_>) -> Plan {
     let is_serving = deployment.phase.accepts_requests() && !deployment.activity.awaits_start();
     let mut avoid = input.avoid.clone();
     for stage in deployment.spec.routes.iter().filter_map(|route| route.first()) {
-        let of_stage = plan.placements.iter().filter(|at| at.stage == stage);
+        let of_stage = plan
+            .placements
+            .iter()
+            .filter(|at| at.stage == stage && at.gets_requests());
         let (staying, leaving): (Vec<_>, Vec<_>) = of_stage.partition(|at| stays(&at.node));
         // A move must not interrupt the other gateways.
         let may_move = !is_serving

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use mosec_types::feature::Feature;
+use mosec_types::resources::WHOLE_GPU;
 use mosec_types::topology::NodeHealth;
 use mosec_types::{NodeId, ReplicaId, StageIndex};
 
@@ -15,6 +16,17 @@ pub struct Unplaced {
     pub name: String,
     pub replica: ReplicaId,
     pub reasons: Vec<(NodeId, Obstacle)>,
+    /// Set if the stage has `nodes`.
+    pub shortage: Option<NodeShortage>,
+}
+
+/// Too few nodes have room for the ranks of a replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NodeShortage {
+    pub wanted: u32,
+    pub found: u32,
+    /// The hundredths of a GPU that each rank needs.
+    pub gpus: u32,
 }
 
 /// Why a node cannot run a replica.
@@ -43,6 +55,10 @@ pub enum Obstacle {
     },
     /// The stage has an image, and the agent has no container runtime.
     NoContainers,
+    /// The stage has an image and `nodes`, and the operator has not given containers the network of this host.
+    NoHostNetwork,
+    /// The node runs a rank of the group that has to be replaced.
+    HasRank,
     /// The node lacks a label for which the stage has a `spread` limit.
     NoSpreadLabel {
         key: String,
@@ -98,6 +114,10 @@ impl fmt::Display for Obstacle {
             Self::NoContainers => {
                 f.write_str("runs no images (start its agent with --containers docker or podman)")
             }
+            Self::NoHostNetwork => f.write_str(
+                "keeps containers off its network, which `nodes` needs (start its agent with --containers-host-network)",
+            ),
+            Self::HasRank => f.write_str("runs one of its current ranks"),
             Self::NoSpreadLabel { key } => write!(f, "has no label {key}, which spread requires"),
             Self::Spread { key, value, max } => {
                 write!(f, "has {key}={value}, where the spread limit of {max} is reached")
@@ -107,12 +127,26 @@ impl fmt::Display for Obstacle {
     }
 }
 
+impl fmt::Display for NodeShortage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "needs {} nodes", self.wanted)?;
+        match self.gpus {
+            0 => {}
+            WHOLE_GPU => f.write_str(" with 1 GPU")?,
+            share => write!(f, " with {} GPUs", f64::from(share) / f64::from(WHOLE_GPU))?,
+        }
+        write!(f, ", found {}", self.found)
+    }
+}
+
 impl fmt::Display for Unplaced {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         /// Maximum number of nodes in the message. The others usually have the same reasons.
         const MAX_LISTED_NODES: usize = 8;
         write!(f, "stage {} replica {} cannot be placed", self.name, self.replica)?;
-        if self.reasons.is_empty() {
+        if let Some(shortage) = self.shortage {
+            write!(f, ", because it {shortage}")?;
+        } else if self.reasons.is_empty() {
             return f.write_str(": no node has registered");
         }
         // Broken links come first, so that the other nodes of a large cluster do not hide them.

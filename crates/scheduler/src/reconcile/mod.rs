@@ -8,6 +8,7 @@ mod key_shares;
 pub mod placement;
 pub mod retire;
 pub mod rollout;
+pub mod runs;
 pub(crate) mod scaling;
 pub mod view;
 
@@ -140,6 +141,9 @@ impl LeaderState {
         }
         if let Some(placement) = self.placements.next_placement(model, &self.leases, now) {
             return vec![placement];
+        }
+        if let Some(change) = runs::next_change(model, &self.leases, now) {
+            return vec![change];
         }
         if let Some(removal) = self.retiring.next_removal(model, &self.leases, now) {
             return vec![removal];

@@ -49,7 +49,18 @@ impl<'a> RevisionView<'a> {
         self.model.nodes.get(&placement.node)
     }
 
-    fn worker(&self, placement: &Placement) -> Option<&'a WorkerStatus> {
+    /// Returns whether the node of a placement has reported recently.
+    pub(super) fn has_report(&self, placement: &Placement) -> bool {
+        self.node(placement)
+            .is_some_and(|node| self.leases.fresh_workers(node, self.now).is_some())
+    }
+
+    /// Returns whether a placement and the other ranks of its replica all pass a test.
+    fn all_ranks(&self, placement: &Placement, test: impl Fn(&Placement) -> bool) -> bool {
+        placement.group_in(&self.deployment.placements).all(test)
+    }
+
+    pub(super) fn worker(&self, placement: &Placement) -> Option<&'a WorkerStatus> {
         let key = StageKey {
             revision: self.deployment.revision,
             stage: placement.stage,
@@ -69,15 +80,19 @@ impl<'a> RevisionView<'a> {
     /// gives nodes and links the benefit of the doubt, because a new leader has no reports yet.
     pub(super) fn usable_counts(&self) -> Vec<u32> {
         let stranded = self.stranded();
-        let is_usable = |at: &&Placement| match (self.worker(at), self.node(at)) {
-            _ if stranded.contains(&(at.stage, &at.node)) => false,
+        let is_usable = |at: &Placement| match (self.worker(at), self.node(at)) {
+            _ if at.gets_requests() && stranded.contains(&(at.stage, &at.node)) => false,
             (Some(worker), _) => worker.state.is_available() && worker.failing.is_none(),
             (None, Some(node)) => {
                 node.health == NodeHealth::Up && self.leases.fresh_workers(node, self.now).is_none()
             }
             (None, None) => false,
         };
-        self.count_by_stage(self.deployment.placements.iter().filter(is_usable))
+        self.count_by_stage(
+            self.deployment
+                .request_targets()
+                .filter(|at| self.all_ranks(at, is_usable)),
+        )
     }
 
     /// Counts a replica that moves only once.
@@ -113,7 +128,7 @@ impl<'a> RevisionView<'a> {
     pub(super) fn ready_placements(&self) -> impl Iterator<Item = &'a Placement> {
         let spec = &self.deployment.spec;
         let links = &self.leases.links;
-        let running = Vec::from_iter(self.running_placements());
+        let mut running = Vec::from_iter(self.running_placements());
         let mut unlinked = stranded(spec, running.iter().copied(), Mover::Receiver, |from, to| {
             links.is_open(from, to)
         });
@@ -129,9 +144,9 @@ impl<'a> RevisionView<'a> {
             unlinked.extend(stranded(spec, all, Mover::Receiver, is_open));
             unlinked.extend(stranded(spec, staying, Mover::Receiver, is_open));
         }
-        running
-            .into_iter()
-            .filter(move |at| !unlinked.contains(&(at.stage, &at.node)))
+        let is_linked = |at: &Placement| !(at.gets_requests() && unlinked.contains(&(at.stage, &at.node)));
+        running.retain(|at| self.all_ranks(at, is_linked));
+        running.into_iter()
     }
 
     /// Returns the sites that broken links have cut off.
@@ -146,8 +161,12 @@ impl<'a> RevisionView<'a> {
 
     /// Returns the placements whose workers are ready, with or without links.
     pub(super) fn running_placements(&self) -> impl Iterator<Item = &'a Placement> {
-        let ready = |placement: &&Placement| self.worker(placement).is_some_and(|it| self.is_ready(it));
-        self.deployment.placements.iter().filter(ready)
+        // A rank without a run may still have the report of its predecessor.
+        let ready = |at: &Placement| {
+            self.worker(at).is_some_and(|it| self.is_ready(it)) && (at.rank.is_none() || at.run().is_some())
+        };
+        let placements = self.deployment.placements.iter();
+        placements.filter(move |at| self.all_ranks(at, ready))
     }
 
     /// Returns the serving revision if it is stopped, or a rollout in place has begun to stop it.
@@ -198,7 +217,9 @@ impl<'a> RevisionView<'a> {
                 return false;
             };
             match self.leases.fresh_workers(node, self.now) {
-                Some(_) if stranded.contains(&(placement.stage, &node.id)) => false,
+                Some(_) if placement.gets_requests() && stranded.contains(&(placement.stage, &node.id)) => {
+                    false
+                }
                 Some(_) => self
                     .worker(placement)
                     .is_some_and(|worker| worker.state.is_available()),
@@ -207,7 +228,7 @@ impl<'a> RevisionView<'a> {
         };
         let lacks_ready_replica = |stage: &StageIndex| {
             let mut placements = self.deployment.placements.iter().filter(|p| p.stage == *stage);
-            !placements.any(may_be_ready)
+            !placements.any(|at| self.all_ranks(at, may_be_ready))
         };
         self.deployment
             .stages()
@@ -252,9 +273,14 @@ impl<'a> RevisionView<'a> {
         let mut lines: Vec<_> = plan.unplaced.iter().map(ToString::to_string).collect();
         let mut error = None;
         let ready = BTreeSet::from_iter(self.ready_placements());
+        let is_running = |at: &Placement| self.worker(at).is_some_and(|it| self.is_ready(it));
         for placement in &self.deployment.placements {
             let state = match (self.worker(placement), self.node(placement)) {
                 _ if ready.contains(placement) => continue,
+                // Another rank of its replica is the cause.
+                (Some(worker), _) if self.is_ready(worker) && !self.all_ranks(placement, is_running) => {
+                    continue;
+                }
                 (Some(worker), _) if self.is_ready(worker) => {
                     "runs, but lacks a link (see `mosectl node list`)".to_owned()
                 }
@@ -303,8 +329,11 @@ impl<'a> RevisionView<'a> {
             .spec
             .stage(placement.stage)
             .map_or("?", |stage| stage.name.as_str());
+        let rank = placement
+            .rank
+            .map_or(String::new(), |rank| format!(" rank {}", rank.number));
         format!(
-            "stage {stage} replica {} on node {}",
+            "stage {stage} replica {}{rank} on node {}",
             placement.replica, placement.node
         )
     }

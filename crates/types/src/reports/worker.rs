@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{ReplicaId, StageKey};
 use crate::text::{first_bytes, last_bytes};
+use crate::topology::RunId;
 
 /// State of a worker process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -109,6 +110,15 @@ pub struct StartProgress {
     pub last_line: String,
 }
 
+/// The progress of one rank of a replica on several nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RankState {
+    /// The rank has its files, and waits for the next run of its group.
+    Waiting,
+    /// The rank with this `number` has a process in `run`.
+    Running { number: u32, run: RunId },
+}
+
 /// Status of a worker as reported by its node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerStatus {
@@ -140,6 +150,9 @@ pub struct WorkerStatus {
     /// Numbers of the reserved GPUs that the current process has not used, although it has served requests.
     #[serde(default)]
     pub unused_gpus: Vec<u32>,
+    /// `None` without `nodes`, and while a rank neither runs nor can start.
+    #[serde(default)]
+    pub rank: Option<RankState>,
 }
 
 impl WorkerStatus {
@@ -167,9 +180,11 @@ impl WorkerStatus {
             start: _,
             warnings,
             unused_gpus,
+            rank,
         } = self;
         (stage, replica, state, pid) == (&other.stage, &other.replica, &other.state, &other.pid)
             && (flaky, warnings, unused_gpus) == (&other.flaky, &other.warnings, &other.unused_gpus)
+            && *rank == other.rank
             && (restarts, failed_starts, failing, last_error)
                 == (
                     &other.restarts,

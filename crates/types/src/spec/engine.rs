@@ -62,6 +62,13 @@ pub struct EngineSpec {
     /// If set, the engine runs in a container. `command` then has the arguments that follow the image, and may be empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageSpec>,
+    /// If set, each replica has a process, called a rank, on this many nodes. The commands may then contain `{rank}`,
+    /// `{leader}` and `{leader_port}`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nodes: Option<u32>,
+    /// Replaces `command` for all ranks except 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub other_nodes: Option<String>,
 }
 
 /// Rules that release 0.1.0 did not have. They are off in its revisions, and its processes ignore them.
@@ -199,6 +206,8 @@ impl EngineSpec {
             health_contains: Vec::new(),
             busy_status: None,
             image: None,
+            nodes: None,
+            other_nodes: None,
         }
     }
 
@@ -246,7 +255,7 @@ impl EngineSpec {
 }
 
 /// Returns whether Python's `shlex.split` accepts the command.
-fn can_be_split(command: &str) -> bool {
+pub(super) fn can_be_split(command: &str) -> bool {
     let (mut quote, mut is_escaped) = (None, false);
     for character in command.chars() {
         match (quote, character) {

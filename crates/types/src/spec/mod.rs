@@ -11,6 +11,7 @@ mod jobs;
 pub(crate) mod millis;
 mod model_files;
 mod models;
+mod nodes;
 mod optional_millis;
 pub mod protocol;
 pub mod requirements;
@@ -44,6 +45,7 @@ pub use self::image::{
 pub use self::jobs::MAX_PARALLEL_JOBS;
 pub use self::model_files::{MAX_FILE_PATTERNS, MAX_MODEL_REPOS, ModelFiles, ModelKind};
 pub use self::models::{MAX_MODEL_BYTES, MAX_MODELS, MODELS_PATH};
+pub use self::nodes::{HOST_NETWORK_LABEL, MAX_NODES_PER_REPLICA};
 pub use self::protocol::{Protocol, TENSOR_MODELS_PATH};
 use self::rollout::{MIN_STEP_TIMEOUT, RolloutSpec};
 pub use self::route::{DEFAULT_JOB_KEEP, JobSpec, RESERVED_PATHS, RouteIndex, RouteSpec, contains_path};

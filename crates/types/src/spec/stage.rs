@@ -400,6 +400,7 @@ impl StageSpec {
         }
         self.validate_secrets(at, problems);
         self.validate_image(at, problems);
+        self.validate_nodes(at, problems);
         self.validate_scaling(at, problems);
         let sets =
             |name: &str| self.secrets.contains_key(name) || self.env.iter().any(|env| env.contains_key(name));

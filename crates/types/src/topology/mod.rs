@@ -5,6 +5,7 @@
 mod activity;
 pub mod delta;
 pub(crate) mod history;
+mod rank;
 pub(crate) mod trust;
 mod unreserved_gpus;
 
@@ -16,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::activity::Activity;
 use self::history::ClusterHistory;
+pub use self::rank::{GroupRun, Rank, RunId, RunPhase};
 use self::trust::Trust;
 pub use self::unreserved_gpus::{UnreservedGpuUser, unreserved_gpu_users};
 use crate::id::{Incarnation, NodeId, ReplicaId, Revision, StageIndex};
@@ -154,7 +156,7 @@ impl Phase {
     }
 }
 
-/// The node and GPUs of a replica.
+/// The node and GPUs of a replica, or of one of its ranks.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Placement {
     pub stage: StageIndex,
@@ -163,6 +165,9 @@ pub struct Placement {
     /// Indices of the node's GPUs that the replica may use.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gpus: Vec<u32>,
+    /// Set if the stage has `nodes`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rank: Option<Rank>,
 }
 
 impl Topology {
@@ -222,11 +227,10 @@ impl Deployment {
         (0u16..).map(StageIndex).zip(&self.spec.stages)
     }
 
-    /// Returns the nodes that run replicas of `stage`, sorted and without duplicates.
+    /// Returns the nodes that take the requests of `stage`, sorted and without duplicates.
     pub fn nodes_of(&self, stage: StageIndex) -> Vec<&NodeId> {
         let mut nodes: Vec<_> = self
-            .placements
-            .iter()
+            .request_targets()
             .filter(|p| p.stage == stage)
             .map(|p| &p.node)
             .collect();
@@ -238,7 +242,7 @@ impl Deployment {
     /// Returns whether the stage has any placement other than that of `replica` on `node`.
     pub fn has_other_placement(&self, stage: StageIndex, replica: ReplicaId, node: &NodeId) -> bool {
         let is_other = |p: &Placement| p.stage == stage && !(p.replica == replica && &p.node == node);
-        self.placements.iter().any(is_other)
+        self.request_targets().any(is_other)
     }
 
     /// Returns the placement of a replica on `node`.

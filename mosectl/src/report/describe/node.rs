@@ -173,7 +173,7 @@ impl NodeDescription {
                 placed.revision.to_string(),
                 placed.phase.to_owned(),
                 replica.stage.clone(),
-                replica.replica.to_string(),
+                replica.label(),
                 replica.state_cell(),
                 replica.pid.map_or_else(dash, |pid| pid.to_string()),
                 cpu,

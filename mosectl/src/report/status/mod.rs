@@ -272,6 +272,9 @@ pub(crate) struct StageReport {
 pub(crate) struct ReplicaReport {
     pub(crate) stage: String,
     pub(crate) replica: u32,
+    /// Only for a stage with `nodes`, whose replicas have an entry for each rank.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) rank: Option<u32>,
     pub(crate) node: String,
     /// Numbers of the node's GPUs that the replica uses.
     pub(crate) gpus: Vec<u32>,
@@ -477,7 +480,16 @@ impl Report {
     }
 }
 
+/// Returns the number of a replica for users, such as `2`, or `2 rank 1`.
+pub(crate) fn replica_label(replica: u32, rank: Option<u32>) -> String {
+    rank.map_or_else(|| replica.to_string(), |rank| format!("{replica} rank {rank}"))
+}
+
 impl ReplicaReport {
+    pub(crate) fn label(&self) -> String {
+        replica_label(self.replica, self.rank)
+    }
+
     /// Returns its state as a table cell, such as `starting (loading)`.
     pub(crate) fn state_cell(&self) -> String {
         match &self.start {
@@ -534,7 +546,6 @@ impl RevisionReport {
             .map(|replica| {
                 let ReplicaReport {
                     stage,
-                    replica: number,
                     node,
                     state,
                     restarts,
@@ -542,6 +553,7 @@ impl RevisionReport {
                     start,
                     ..
                 } = replica;
+                let number = replica.label();
                 let why = match last_error {
                     Some(error) => format!(", started {} times: {}", restarts + 1, summarize_error(error)),
                     None => String::new(),
@@ -571,10 +583,10 @@ impl UnreachableReport {
 
     /// Returns whether requests of a revision would use this link.
     fn affects(&self, deployment: &Deployment) -> bool {
-        let Deployment { spec, placements, .. } = deployment;
+        let spec = &deployment.spec;
         let runs = |stage, node: &str| {
-            placements
-                .iter()
+            deployment
+                .request_targets()
                 .any(|at| at.stage == stage && at.node.as_str() == node)
         };
         let mut first_stages = spec.routes.iter().filter_map(|route| route.first());
@@ -696,19 +708,22 @@ fn revision_report(
     nodes: &[ReportedNode],
 ) -> RevisionReport {
     let mut placements: Vec<&Placement> = deployment.placements.iter().collect();
-    placements.sort();
+    placements.sort_by_key(|&at| (at.stage, at.replica, at.rank.map(|it| (it.group, it.number)), at));
     let replicas: Vec<_> = placements
         .iter()
         .map(|placement| replica_report(deployment, placement, nodes))
         .collect();
-    let ready = |stage: &str| {
-        let is_ready = |r: &&ReplicaReport| r.stage == stage && r.is_available;
+    let reported = placements.iter().zip(&replicas);
+    let available = BTreeSet::from_iter(reported.filter(|(_, it)| it.is_available).map(|(&at, _)| at));
+    let ready = |stage: StageIndex| {
+        let is_ready = |at: &&Placement| {
+            at.stage == stage
+                && at
+                    .group_in(&deployment.placements)
+                    .all(|rank| available.contains(rank))
+        };
         // A replica that is being moved may be ready on two nodes.
-        let ready: BTreeSet<_> = replicas
-            .iter()
-            .filter(is_ready)
-            .map(|replica| replica.replica)
-            .collect();
+        let ready = BTreeSet::from_iter(deployment.request_targets().filter(is_ready).map(|at| at.replica));
         ready.len().try_into().unwrap_or(u32::MAX)
     };
     let spec = &deployment.spec;
@@ -720,7 +735,7 @@ fn revision_report(
             .get(usize::from(index.0))
             .copied()
             .unwrap_or(stage.replicas),
-        ready: ready(&stage.name),
+        ready: ready(index),
         load: None,
         earlier_load: None,
         size_reason: status
@@ -796,6 +811,7 @@ fn replica_report(deployment: &Deployment, placement: &Placement, nodes: &[Repor
     ReplicaReport {
         stage: stage.map_or_else(|| placement.stage.to_string(), |stage| stage.name.clone()),
         replica: placement.replica.0,
+        rank: placement.rank.map(|rank| rank.number),
         node: placement.node.to_string(),
         gpus: placement.gpus.clone(),
         state,

@@ -194,7 +194,7 @@ pub(crate) fn replica_table(revisions: &[RevisionReport]) -> Table {
                 revision.name.clone(),
                 revision.revision.to_string(),
                 replica.stage.clone(),
-                replica.replica.to_string(),
+                replica.label(),
                 replica.node.clone(),
                 replica.state_cell(),
                 replica.pid.map_or_else(dash, |pid| pid.to_string()),
@@ -323,7 +323,7 @@ fn append_downloads(text: &mut String, revision: &RevisionReport) {
 pub(crate) fn append_failed_starts(text: &mut String, revision: &RevisionReport) {
     let (name, number) = (&revision.name, revision.revision);
     for report in &revision.replicas {
-        let (stage, replica, node) = (&report.stage, report.replica, &report.node);
+        let (stage, replica, node) = (&report.stage, report.label(), &report.node);
         if let (count @ 1.., Some(error)) = (report.failed_starts, &report.last_error) {
             let times = match count {
                 1 => "once".to_owned(),

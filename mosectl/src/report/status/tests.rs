@@ -27,6 +27,7 @@ fn placement(stage: u16, replica: u32, node: &str) -> Placement {
         replica: ReplicaId(replica),
         node: NodeId::new(node).unwrap(),
         gpus: Vec::new(),
+        rank: None,
     }
 }
 
@@ -48,6 +49,7 @@ fn worker(revision: u64, stage: u16, replica: u32, state: WorkerState) -> Worker
         last_error: None,
         usage: None,
         start: None,
+        rank: None,
     }
 }
 

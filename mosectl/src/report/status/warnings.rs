@@ -35,7 +35,7 @@ fn lines(revision: &RevisionReport, texts_of: fn(&ReplicaReport) -> Vec<String>)
     let mut groups = BTreeMap::<_, Vec<String>>::new();
     for replica in &revision.replicas {
         for text in texts_of(replica) {
-            let name = format!("replica {} on node {}", replica.replica, replica.node);
+            let name = format!("replica {} on node {}", replica.label(), replica.node);
             groups.entry((&replica.stage, text)).or_default().push(name);
         }
     }

@@ -28,6 +28,12 @@ const ENGINE_EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 const WEBSOCKET_TRIAL: Duration = Duration::from_secs(2);
 
 impl Pool {
+    fn has_ranks(&self) -> bool {
+        self.spec
+            .stage(self.stage.stage)
+            .is_some_and(|stage| stage.nodes().is_some())
+    }
+
     pub(super) fn has_websockets(&self) -> bool {
         self.spec
             .stage(self.stage.stage)
@@ -117,7 +123,11 @@ impl Worker {
             payload: request.payload.clone(),
         });
         let input = if pool.has_engines() { None } else { input };
-        let (tunnel, mut closed) = engine.connect(input).await?;
+        let filter = |stream| match pool.health_path() {
+            Some(path) if pool.has_ranks() => engine.clone().withhold_crash(stream, path.into()),
+            _ => stream,
+        };
+        let (tunnel, mut closed) = engine.connect_through(input, filter).await?;
         let connected = self.with_request(number, item, |request, _| {
             let caller = pool.has_calls().then(|| {
                 pool.callers

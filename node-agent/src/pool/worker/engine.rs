@@ -96,6 +96,15 @@ impl Engine {
         &self,
         input: Option<Input>,
     ) -> io::Result<(Tunnel, oneshot::Receiver<ResponseEnds>)> {
+        self.connect_through(input, |stream| stream).await
+    }
+
+    /// The same with a `filter` for the connection. The receiver sees only the data that has passed it.
+    pub(super) async fn connect_through(
+        &self,
+        input: Option<Input>,
+        filter: impl FnOnce(Tunnel) -> Tunnel,
+    ) -> io::Result<(Tunnel, oneshot::Receiver<ResponseEnds>)> {
         let (mut stream, ticket) = loop {
             match self.try_connect().await {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -117,7 +126,7 @@ impl Engine {
         }
         let (on_drop, closed) = oneshot::channel();
         let connection = EngineConnection {
-            stream,
+            stream: filter(stream),
             ticket,
             activity: self.activity.clone(),
             ends: ResponseEnds::default(),

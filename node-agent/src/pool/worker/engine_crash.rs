@@ -34,7 +34,7 @@ impl Engine {
     }
 
     /// Returns whether the engine responds to `path` with a status below 500.
-    async fn is_healthy_after(&self, pause: Duration, path: &str) -> bool {
+    pub(super) async fn is_healthy_after(&self, pause: Duration, path: &str) -> bool {
         sleep(pause).await;
         let Ok((mut response, _connection)) = self.get(path).await else {
             return false;

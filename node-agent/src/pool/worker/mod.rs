@@ -5,6 +5,7 @@
 
 mod added_header;
 pub(crate) mod batch;
+mod broken_group;
 mod concurrency;
 mod connection;
 pub(crate) mod engine;

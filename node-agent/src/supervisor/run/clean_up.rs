@@ -27,7 +27,7 @@ fn explain_engine_start(error: String, last_line: &str) -> String {
             let hint = conda::hint(last_line).map_or(String::new(), |hint| format!("; help: {hint}"));
             format!("{error}; it ends with: {last_line}{hint}")
         }
-        Some(StartFailure::EarlyEnd) | None => error,
+        Some(StartFailure::EarlyEnd | StartFailure::Timeout) | None => error,
     }
 }
 
@@ -67,6 +67,19 @@ impl Run<'_> {
             if self.replica.stage.engine.is_some() && self.replica.log.is_some() && ready_for.is_none() {
                 exit.text = explain_engine_start(exit.text, &last_line);
             }
+            // Such a rank does not know whether its replica has become ready.
+            if !self.replica.gets_requests()
+                && !self.is_interrupted
+                && ready_for.is_none()
+                && !last_line.is_empty()
+            {
+                exit.text = format!("{}; its output ends with: {last_line}", exit.text);
+            }
+        }
+        if let Some(member) = &self.member
+            && StartFailure::from_report(&exit.text) == Some(StartFailure::Timeout)
+        {
+            exit.text = member.explain_failed_start(&exit.text);
         }
         RunEnd {
             ready_for,
@@ -75,6 +88,7 @@ impl Run<'_> {
             replacement: self.replacement,
             is_broken: self.is_broken,
             suspicion,
+            is_interrupted: self.is_interrupted,
         }
     }
 

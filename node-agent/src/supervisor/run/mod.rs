@@ -21,6 +21,7 @@ use super::exit::Exit;
 use super::inputs::Inputs;
 use super::process::Process;
 use super::progress::StartReport;
+use super::rank::Membership;
 use super::recycle::RecycleLimits;
 use super::replica::{Replica, ShutdownTokens};
 use super::run_end::RunEnd;
@@ -45,6 +46,8 @@ pub(super) struct StartedProcess {
     pub(super) control: Readable,
     pub(super) capture: Option<LogCapture>,
     pub(super) calls: Option<CallSocket>,
+    /// Set if the stage has `nodes`.
+    pub(super) member: Option<Membership>,
 }
 
 impl Replica {
@@ -60,15 +63,22 @@ impl Replica {
     ) -> RunEnd {
         let inputs = started.inputs.clone();
         let mut run = Run::new(self, started, shutdown);
-        let exit = match run.start(report, start_permit, replacement).await {
-            Ok(()) => {
-                inputs.code.record_ready();
-                for change in &inputs.code.changes {
-                    self.update(|status| status.add_warning(change));
-                }
-                run.serve(limits).await
+        let member = run.member.clone();
+        let start_and_serve = async {
+            if let Err(exit) = run.start(report, start_permit, replacement).await {
+                return exit;
             }
-            Err(exit) => exit,
+            inputs.code.record_ready();
+            for change in &inputs.code.changes {
+                self.update(|status| status.add_warning(change));
+            }
+            run.serve(limits).await
+        };
+        let exit = tokio::select! {
+            // A rank that has failed itself reports its own error.
+            biased;
+            exit = start_and_serve => exit,
+            reason = self.wait_until_group_breaks(member.as_ref()) => run.interrupt(&reason).await,
         };
         run.clean_up(exit).await
     }
@@ -104,6 +114,9 @@ struct Run<'a> {
     started_ids: Option<Vec<u64>>,
     /// Only for a fork with connections.
     first_call: Option<FirstCall>,
+    member: Option<Membership>,
+    /// Whether this is a rank that the agent has ended because of another one.
+    is_interrupted: bool,
 }
 
 impl<'a> Run<'a> {
@@ -138,6 +151,8 @@ impl<'a> Run<'a> {
             replacement: None,
             is_broken: false,
             started_ids: None,
+            member: started.member,
+            is_interrupted: false,
         }
     }
 
@@ -192,6 +207,16 @@ impl<'a> Run<'a> {
         }
     }
 
+    /// Kills a rank. If it were asked to stop, vLLM would end its responses as if they were complete.
+    async fn interrupt(&mut self, reason: &str) -> Exit {
+        self.is_interrupted = self.reported_error.is_none() && !self.worker.refused.is_cancelled();
+        self.kill().await;
+        Exit {
+            text: format!("stopped by its agent, because {reason}"),
+            end: WorkerEnd::Killed,
+        }
+    }
+
     async fn kill(&mut self) -> Exit {
         self.withdraw();
         self.process.kill_and_wait().await
@@ -204,6 +229,7 @@ impl<'a> Run<'a> {
 
     /// Removes the worker from its pool, and reports that it is not ready. Its processes may need seconds to end.
     fn withdraw(&self) {
+        self.replica.leave_group();
         if self.ready_at.is_none() {
             return;
         }

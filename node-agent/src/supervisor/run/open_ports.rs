@@ -20,8 +20,9 @@ const PAUSES: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(60)];
 impl Run<'_> {
     /// Begins to watch the ports of an engine that is about to be ready at `address`, so that `deploy` sees the first result.
     pub(super) async fn watch_ports(&mut self, address: &str) {
-        // A container has its own network.
-        if self.replica.stage.engine.is_none() || self.replica.stage.image().is_some() {
+        let stage = &self.replica.stage;
+        // A container without `nodes` has its own network.
+        if stage.engine.is_none() || (stage.image().is_some() && stage.nodes().is_none()) {
             return;
         }
         let mut watch = PortWatch {
@@ -56,7 +57,9 @@ impl PortWatch {
         let Self { family, port, .. } = *self;
         let find = move || listeners::beyond_loopback(port, || family.map(Family::pids).unwrap_or_default());
         for address in mosec_tasks::spawn_blocking(find).await.unwrap_or_default() {
-            if self.reported.insert(address.port()) {
+            // Ranks need their other ports to reach each other.
+            let is_needed = self.replica.rank.is_some() && Some(address.port()) != port;
+            if !is_needed && self.reported.insert(address.port()) {
                 let text = describe(address, port);
                 self.replica.log_warning(&text);
                 self.replica.update(|status| status.add_warning(&text));

@@ -5,6 +5,7 @@ use std::time::Duration;
 use mosec_dispatch::retry::WorkerEnd;
 use mosec_shm_ring::WorkerEvent;
 use mosec_types::WorkerState;
+use mosec_types::topology::RunId;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -43,7 +44,8 @@ impl Run<'_> {
         };
         let is_watched = self.process.is_fork() && !worker.has_connections();
         let stalled = stall::in_first_batch(self.process.pid().filter(|_| is_watched), replica, &worker);
-        tokio::pin!(hung, stalled, refused);
+        let group_stops = replica.wait_until_group_stops(&worker);
+        tokio::pin!(hung, stalled, refused, group_stops);
         let mut limit_check = tokio::time::interval(LIMITS_INTERVAL);
         let mut diagnosis = worker.diagnosis.subscribe();
         let mut restarts = diagnosis.borrow().ejection.map_or(0, |it| it.restarts);
@@ -66,6 +68,7 @@ impl Run<'_> {
                         return exit;
                     }
                 }
+                () = &mut group_stops => return self.stop_with_group().await,
                 ran_for = &mut hung => return self.kill_hung(ran_for).await,
                 text = &mut stalled => {
                     replica.pool.metrics.hung.inc();
@@ -86,6 +89,9 @@ impl Run<'_> {
                 }
                 () = self.shutdown.stop.cancelled() => {
                     replica.update(|status| status.state = WorkerState::Draining);
+                    if let Some(member) = self.member.as_ref().filter(|member| member.number > 0) {
+                        return self.stop_after_first_rank(member.run).await;
+                    }
                     let used = worker.leaving_since.lock().map_or(Duration::ZERO, |since| since.elapsed());
                     let drained = self.drain(self.shutdown, replica.drain_timeout.saturating_sub(used)).await;
                     return drained.unwrap_or_else(|exit| exit);
@@ -105,6 +111,28 @@ impl Run<'_> {
         // A process that ends before it is asked to stop has failed.
         self.replacement = drained.is_ok().then_some(permit);
         drained.unwrap_or_else(|exit| exit)
+    }
+
+    /// Stops rank 0 after its requests, because the agent of another rank is stopping.
+    async fn stop_with_group(&mut self) -> Exit {
+        self.replica.update(|status| status.state = WorkerState::Draining);
+        let drained = self.hand_over().await;
+        self.is_interrupted = drained.is_ok();
+        let text = "stopped by its agent, because the agent of another rank is stopping".into();
+        drained.map_or_else(|exit| exit, |exit| Exit { text, ..exit })
+    }
+
+    /// Stops any other rank, when rank 0 no longer needs it.
+    async fn stop_after_first_rank(&mut self, run: RunId) -> Exit {
+        let replica = self.replica;
+        tokio::select! {
+            exit = self.process.wait() => return exit,
+            () = self.shutdown.evict.cancelled() => return self.kill().await,
+            () = replica.wait_until_run_finishes(run, replica.drain_timeout) => {}
+        }
+        // Errors mean that the process is ending anyway.
+        let _ = self.worker.channel.stop();
+        self.wait_or_kill().await
     }
 
     /// Stops a worker that keeps failing its trials.

@@ -45,9 +45,11 @@ impl Run<'_> {
         let mut is_late = std::pin::pin!(tokio::time::sleep(start_timeout));
         let is_watched = self.process.is_fork() && replica.stage.start_timeout.is_none();
         let mut stalled = std::pin::pin!(stall::in_start(self.process.pid().filter(|_| is_watched)));
+        let mut first_rank = std::pin::pin!(replica.wait_for_first_rank());
         loop {
             tokio::select! {
                 exit = self.process.wait() => return Err(exit),
+                () = &mut first_rank, if !replica.gets_requests() => break,
                 event = next_event(&self.worker, &self.control) => match event {
                     Ok(WorkerEvent::Ready) => break,
                     Ok(WorkerEvent::EngineReady { address }) => break self.use_engine(address).await?,
@@ -120,8 +122,10 @@ impl Run<'_> {
         self.ready_at = Some(Instant::now());
         replica.pool.record_start(start_time);
         replica.add_message(&format!("ready after {:.1}s", start_time.as_secs_f64()));
-        replica.identify(&self.worker);
-        replica.pool.add_worker(self.worker.clone());
+        if replica.gets_requests() {
+            replica.identify(&self.worker);
+            replica.pool.add_worker(self.worker.clone());
+        }
         replica.update(|status| {
             status.state = WorkerState::Ready;
             status.failed_starts = 0;

@@ -25,11 +25,16 @@ class _Inspected(NamedTuple):
     listeners: list[Listener]
 
 
-def start(container: ContainerSpec, host_port: int, arguments: list[str], directory: str) -> subprocess.Popen[bytes]:
-    """Returns the client of the runtime. It passes on the output, the exit code and SIGTERM."""
-    publish = f"--publish=127.0.0.1:{host_port}:{container['port']}"
+def start(
+    container: ContainerSpec, host_port: int | None, arguments: list[str], directory: str
+) -> subprocess.Popen[bytes]:
+    """Returns the client of the runtime. It passes on the output, the exit code and SIGTERM.
+
+    `host_port`: `None` for a container in the network of the host.
+    """
+    publish = [] if host_port is None else [f"--publish=127.0.0.1:{host_port}:{container['port']}"]
     # Runtimes read no options after the image. Podman creates files in its directory.
-    command = [*container["options"], publish, container["image"], *arguments]
+    command = [*container["options"], *publish, container["image"], *arguments]
     client = subprocess.Popen(command, stdin=subprocess.PIPE, cwd=directory)
     assert client.stdin is not None
     # A client that has failed at once reports its own reason.

@@ -74,6 +74,8 @@ class Engine:
     image: str | None
     port: int | None
     image_secret: str | None
+    nodes: int | None
+    other_nodes: str | None
 
     def __post_init__(self) -> None:
         # Programs may compare the texts of these errors. New settings need no check here (ADR 62).

@@ -20,7 +20,7 @@ import urllib.parse
 from collections.abc import Callable
 
 from mosec import _native, _status
-from mosec._engines import container, interpreter, ports, reports
+from mosec._engines import container, interpreter, ports, ranks, reports
 from mosec._engines.health import FAILED_SETUP, HealthRule
 from mosec._native import Channel
 from mosec._spec import ContainerSpec, StageSpec, WorkerSpec
@@ -67,10 +67,15 @@ def run(channel: Channel, spec: WorkerSpec) -> int:
         _status.send = channel.report_warning
     directory = channel.create_socket_dir()
     launch = spec.get("container")
-    address = _Address(directory, engine["command"], launch)
+    rank = spec.get("rank")
+    # The container of a rank shares the network of the host, so it is reached like any process.
+    published = None if rank else launch
+    address = _Address(directory, engine["command"], published)
+    if rank:
+        address.command = [ranks.substitute(argument, rank) for argument in address.command]
     try:
         if launch:
-            process = container.start(launch, address.port, address.command, directory)
+            process = container.start(launch, address.port if published else None, address.command, directory)
         else:
             command, variables = interpreter.prepare(address.command, directory)
             process = subprocess.Popen(
@@ -83,10 +88,14 @@ def run(channel: Channel, spec: WorkerSpec) -> int:
         channel.report_failed_start(reports.cannot_start((launch["options"] if launch else address.command)[0], error))
         return 1
     try:
-        problem = _supervise(channel, process, address, stage, name)
+        if rank and rank["number"] > 0:
+            # Only rank 0 has a health check, and the node agent knows its result.
+            problem = _watch_for_end(channel, process, lambda: True).get()
+        else:
+            problem = _supervise(channel, process, address, stage, name)
         if problem is not None:
-            if launch and problem.endswith(_NO_RESPONSE):
-                problem += f"; {container.explain_silence(launch, container.find_listeners(launch))}"
+            if published and problem.endswith(_NO_RESPONSE):
+                problem += f"; {container.explain_silence(published, container.find_listeners(published))}"
             channel.report_failed_start(problem)
             return 1
         return 0
@@ -173,6 +182,25 @@ def _model_dir(placeholder: re.Match[str]) -> str:
     return os.environ.get(f"MOSEC_{placeholder[1].upper()}", placeholder[0])
 
 
+def _watch_for_end(
+    channel: Channel, process: subprocess.Popen[bytes], was_ready: Callable[[], bool]
+) -> queue.SimpleQueue[str | None]:
+    """Returns a queue that gets `None` if the node agent stops the engine, and the problem if the engine exits."""
+    ends: queue.SimpleQueue[str | None] = queue.SimpleQueue()
+
+    def wait_for_stop() -> None:
+        channel.next_batch()  # engines get no batches, so this only returns when the engine has to stop
+        ends.put(None)
+
+    def wait_for_exit() -> None:
+        return_code = process.wait()
+        ends.put(reports.has_ended(return_code, was_ready()))
+
+    for wait in (wait_for_stop, wait_for_exit):
+        threading.Thread(target=wait, daemon=True).start()
+    return ends
+
+
 def _supervise(
     channel: Channel, process: subprocess.Popen[bytes], address: _Address, stage: StageSpec, name: str
 ) -> str | None:
@@ -182,15 +210,7 @@ def _supervise(
     is_strict = bool(stage["engine"].get("rules", {}).get("strict_health"))
     rule = HealthRule(is_strict, stage["engine"].get("health_contains", ()))
     is_ready = threading.Event()
-    ends: queue.SimpleQueue[str | None] = queue.SimpleQueue()
-
-    def wait_for_stop() -> None:
-        channel.next_batch()  # engines get no batches, so this only returns when the engine has to stop
-        ends.put(None)
-
-    def wait_for_exit() -> None:
-        return_code = process.wait()
-        ends.put(reports.has_ended(return_code, is_ready.is_set()))
+    ends = _watch_for_end(channel, process, is_ready.is_set)
 
     @functools.lru_cache(maxsize=1)  # no line is repeated
     def note(reason: str) -> None:
@@ -215,7 +235,7 @@ def _supervise(
         ends.put(problem)
 
     # The health check has its own thread, because the engine may respond late when it has to stop.
-    for wait in (wait_for_stop, wait_for_exit, check_health, warn_of_silence):
+    for wait in (check_health, warn_of_silence):
         threading.Thread(target=wait, daemon=True).start()
     return ends.get()
 

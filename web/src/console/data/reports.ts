@@ -31,6 +31,8 @@ export interface Stage {
 export interface Replica {
   stage: string;
   replica: number;
+  /** Only for a stage with `nodes`, whose replicas have an entry for each rank. */
+  rank?: number;
   node: string;
   gpus: number[];
   state: string;

@@ -18,6 +18,7 @@ export function Replicas({ rows, linkTo }: { rows: PlacedReplica[]; linkTo: keyo
       cell: (row) => (
         <>
           {row.stage} <span className="muted">{row.replica}</span>
+          {row.rank !== undefined && <span className="muted"> rank {row.rank}</span>}
         </>
       ),
     },

@@ -55,23 +55,26 @@ impl<'a> StoppedPipelines<'a> {
 /// Returns whether one replica of each stage fits. `usage` is the same afterwards.
 fn has_room(spec: &PipelineSpec, nodes: &BTreeMap<NodeId, Node>, usage: &mut Usage) -> bool {
     let (avoid, mut placements) = (Avoid::default(), Vec::new());
+    let mut fits = true;
     for (index, stage) in (0u16..).map(StageIndex).zip(&spec.stages) {
-        let mut suitable = nodes
+        let suitable = nodes
             .values()
             .filter(|node| node_obstacle(stage, node, &avoid).is_none());
-        let place = suitable.find_map(|node| {
+        let places = suitable.filter_map(|node| {
             Some(Placement {
                 stage: index,
                 replica: ReplicaId(1),
                 node: node.id.clone(),
                 gpus: usage.fit(node, &stage.needs).ok()?,
+                rank: None,
             })
         });
-        if let Some(at) = place {
-            usage.add(&at, &stage.needs);
-            placements.push(at);
-        }
+        let wanted = stage.nodes().unwrap_or(1) as usize;
+        let places = Vec::from_iter(places.take(wanted));
+        fits &= places.len() == wanted;
+        usage.add_all(spec, &places);
+        placements.extend(places);
     }
     usage.remove_all(spec, &placements);
-    placements.len() == spec.stages.len()
+    fits
 }

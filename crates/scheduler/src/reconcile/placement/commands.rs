@@ -57,7 +57,10 @@ pub(in crate::reconcile) fn placement_command(
 fn difference(placements: &[Placement], others: &[Placement]) -> Vec<Placement> {
     let others: BTreeSet<_> = others.iter().collect();
     let missing = placements.iter().filter(|placement| !others.contains(placement));
-    missing.take(MAX_CHANGED_PLACEMENTS).cloned().collect()
+    // A rank adds less than 200 bytes.
+    let has_ranks = placements.iter().any(|at| at.rank.is_some());
+    let limit = MAX_CHANGED_PLACEMENTS / if has_ranks { 2 } else { 1 };
+    missing.take(limit).cloned().collect()
 }
 
 #[cfg(test)]
@@ -82,6 +85,7 @@ mod tests {
             replica: ReplicaId(replica),
             node: NodeId::new(format!("{:063}", gpu / GPUS)).unwrap(),
             gpus: vec![(gpu % GPUS) as u32],
+            rank: None,
         };
         (1..).zip(gpus).map(place).collect()
     }

@@ -206,7 +206,9 @@ impl<'a> GrowthRoom<'a> {
         usage.remove_all(&deployment.spec, &own);
         let mut new = planner(self.model, self.failures, rollout, &size)(usage).placements;
         usage.add_all(&deployment.spec, &own);
-        new.retain(|at| at.stage == stage && deployment.placements.binary_search(at).is_err());
+        new.retain(|at| {
+            at.stage == stage && at.gets_requests() && deployment.placements.binary_search(at).is_err()
+        });
         new.into_iter().map(|at| at.node).collect()
     }
 }

@@ -97,7 +97,14 @@ fn extra_replicas<'a>(model: &Model, failures: &StartFailures, rollout: &'a Roll
                 && !stranded.contains(&(stage, &at.node))
                 && node.is_some_and(|it| it.health == NodeHealth::Up && !it.draining)
         };
-        let replicas = Vec::from_iter(deployment.placements.iter().rev().filter(stays));
+        let replicas = Vec::from_iter(
+            deployment
+                .placements
+                .iter()
+                .rev()
+                .filter(|at| at.gets_requests())
+                .filter(stays),
+        );
         let working = replicas.iter().filter(|at| !stuck.contains(at)).count();
         for &at in &replicas {
             let peers = if stuck.contains(at) {
@@ -114,10 +121,15 @@ fn extra_replicas<'a>(model: &Model, failures: &StartFailures, rollout: &'a Roll
                 stage,
                 count,
             });
-            found.extend((count > 0).then(|| Candidate {
-                rollout,
-                replicas: vec![(deployment, at)],
-                surplus,
+            found.extend((count > 0).then(|| {
+                Candidate {
+                    rollout,
+                    replicas: at
+                        .group_in(&deployment.placements)
+                        .map(|rank| (deployment, rank))
+                        .collect(),
+                    surplus,
+                }
             }));
         }
     }

@@ -95,7 +95,7 @@ impl<'a> Cluster<'a> {
         let unready = self.view(rollout).unready_stages(self.unreachable);
         let spec = &rollout.deployment.spec;
         let is_lost = |stage: StageIndex| {
-            let mut placements = rollout.deployment.placements.iter();
+            let mut placements = rollout.deployment.request_targets();
             unready.contains(&stage)
                 && placements.all(|at| at.stage != stage || self.unreachable.contains(&at.node))
         };

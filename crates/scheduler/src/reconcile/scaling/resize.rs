@@ -80,10 +80,14 @@ fn drop_unplaced(cluster: &Cluster<'_>, rollout: &Rollout) -> Option<ScalingDeci
     let stranded = view.stranded();
     let size = |(stage, _)| {
         let has_place = |at: &&Placement| {
-            let node = cluster.model.nodes.get(&at.node);
+            let stays = |rank: &Placement| {
+                let node = cluster.model.nodes.get(&rank.node);
+                node.is_some_and(|it| it.health != NodeHealth::Down && !it.draining)
+            };
             at.stage == stage
+                && at.gets_requests()
                 && !stranded.contains(&(stage, &at.node))
-                && node.is_some_and(|it| it.health != NodeHealth::Down && !it.draining)
+                && at.group_in(&deployment.placements).all(stays)
         };
         let current = deployment.replica_count(stage);
         let minimum = rollout.minimum_of(stage);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mosec_types::topology::Placement;
+use mosec_types::topology::{Placement, Rank};
 use mosec_types::{NodeId, ReplicaId, StageIndex};
 use serde::{Deserialize, Serialize};
 
@@ -17,6 +17,8 @@ pub struct PlacementsByNode(BTreeMap<NodeId, BTreeMap<StageIndex, Vec<PlacedRepl
 enum PlacedReplica {
     Plain(ReplicaId),
     OnGpus(ReplicaId, Vec<u32>),
+    /// Only for a stage with `nodes`, whose specification already needs format 6.
+    Rank(ReplicaId, Vec<u32>, Rank),
 }
 
 impl FromIterator<Placement> for PlacementsByNode {
@@ -28,11 +30,12 @@ impl FromIterator<Placement> for PlacementsByNode {
                 replica,
                 node,
                 gpus,
+                rank,
             } = placement;
-            let place = if gpus.is_empty() {
-                PlacedReplica::Plain(replica)
-            } else {
-                PlacedReplica::OnGpus(replica, gpus)
+            let place = match rank {
+                Some(rank) => PlacedReplica::Rank(replica, gpus, rank),
+                None if gpus.is_empty() => PlacedReplica::Plain(replica),
+                None => PlacedReplica::OnGpus(replica, gpus),
             };
             places
                 .0
@@ -53,15 +56,17 @@ impl PlacementsByNode {
         for (node, stages) in &self.0 {
             for (&stage, replicas) in stages {
                 placements.extend(replicas.iter().map(|place| {
-                    let (replica, gpus) = match place {
-                        PlacedReplica::Plain(replica) => (*replica, Vec::new()),
-                        PlacedReplica::OnGpus(replica, gpus) => (*replica, gpus.clone()),
+                    let (replica, gpus, rank) = match place {
+                        PlacedReplica::Plain(replica) => (*replica, Vec::new(), None),
+                        PlacedReplica::OnGpus(replica, gpus) => (*replica, gpus.clone(), None),
+                        PlacedReplica::Rank(replica, gpus, rank) => (*replica, gpus.clone(), Some(*rank)),
                     };
                     Placement {
                         stage,
                         replica,
                         node: node.clone(),
                         gpus,
+                        rank,
                     }
                 }));
             }
