@@ -59,6 +59,8 @@ OF_ENGINES = {
     "image": ["app", "example.com:5000/team/app:1.0"],
     "port": [80, 5000],
     "image_secret": ["registry"],
+    "nodes": [2, 8],
+    "other_nodes": ["join {leader} {rank}"],
     "affinity": ["prompt", "header:X-User"],
     "host_header": ["localhost", "app.example.com"],
     "sessions": ["cookie", "header:X-Session", "field:task_id"],
@@ -70,6 +72,7 @@ NEEDS = {
     "gpu_memory": "gpus",
     "port": "image",
     "image_secret": "image",
+    "other_nodes": "nodes",
 }
 REQUIRED = ("pipeline", "worker", "engine", "timeout")
 
@@ -91,6 +94,9 @@ def random_manifest(rng: random.Random, size: int, share: float = 0.5) -> dict[s
                 chosen.pop(key, None)
         if "image" in chosen:
             chosen["engine"] = chosen["engine"].replace("{socket}", "{port}")
+        if "nodes" in chosen:
+            for key in ("sessions", "max_requests", "max_memory", "port"):
+                chosen.pop(key, None)
         return chosen
 
     stages, routes = [], []

@@ -135,7 +135,7 @@ def test_every_setting_reaches_the_specification(settings: Any, append: Any, bas
     for name in sorted(names):
         candidates = [values[name]] if name in values else RANDOM_VALUES.get(name)
         assert candidates, f"give `{name}` values in random_settings.py"
-        needed = {"image": "app"} if random_settings.NEEDS.get(name) == "image" else {}
+        needed = {"image": {"image": "app"}, "nodes": {"nodes": 2}}.get(random_settings.NEEDS.get(name, ""), {})
         assert any(spec(**needed, **{name: value}) != spec(**needed) for value in candidates), (
             f"`{name}` does not reach the specification"
         )

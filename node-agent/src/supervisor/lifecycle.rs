@@ -24,8 +24,16 @@ use crate::pool::worker::Worker;
 /// Runs a replica until `shutdown` ends it. Restarts its process if necessary.
 pub(crate) async fn supervise(replica: Replica, templates: Arc<Templates>, shutdown: ShutdownTokens) {
     let stop = &shutdown.stop;
-    let guard = replica.pool.register_replica(replica.id);
-    guard.set_starting(replica.gets_requests());
+    // Requests must never wait for a rank other than 0.
+    let guard = replica
+        .gets_requests()
+        .then(|| replica.pool.register_replica(replica.id));
+    let set_starting = |is_starting| {
+        if let Some(guard) = &guard {
+            guard.set_starting(is_starting);
+        }
+    };
+    set_starting(true);
     let mut backoff = BackOff::default();
     let mut generation = Generation::default();
     let mut replacement = None;
@@ -58,7 +66,7 @@ pub(crate) async fn supervise(replica: Replica, templates: Arc<Templates>, shutd
         // The rank that has failed counts the failure and pauses, and this one waits for it.
         if end.is_interrupted {
             has_failed = true;
-            guard.set_starting(replica.gets_requests() && end.ready_for.is_some());
+            set_starting(end.ready_for.is_some());
             replica.add_message(&end.with_request_ids(format!("ended: {}", end.error)));
             replica.update(|status| status.restarts += 1);
             continue;
@@ -86,7 +94,7 @@ pub(crate) async fn supervise(replica: Replica, templates: Arc<Templates>, shutd
         } else {
             backoff.next_pause(end.ready_for)
         };
-        guard.set_starting(replica.gets_requests() && is_worth_waiting(end.ready_for, pause));
+        set_starting(is_worth_waiting(end.ready_for, pause));
         // If the same error occurs again, its traceback is not repeated.
         let error = if end.error == last_error {
             worker::without_traceback(&end.error)
@@ -106,7 +114,9 @@ pub(crate) async fn supervise(replica: Replica, templates: Arc<Templates>, shutd
             tracing::warn!(%pipeline, %revision, %node, %stage, name, replica = %id, pause_ms, error, request_id, "worker ended");
         } else {
             tracing::error!(%pipeline, %revision, %node, %stage, name, replica = %id, pause_ms, error, "worker cannot start");
-            guard.record_failed_start();
+            if let Some(guard) = &guard {
+                guard.record_failed_start();
+            }
         }
         let message = format!("ended; restarts in {:.1}s: {error}", pause.as_secs_f64());
         replica.add_message(&end.with_request_ids(message));

@@ -126,7 +126,7 @@ impl<'a> Planner<'a> {
         if !old.is_empty() && self.serves(old) {
             let beside = self.add_new_group(stage, spec, pending, |node| !has_node(old, &node.id));
             // With few nodes, the new group needs some of the old ones. Another replica must then take the requests.
-            if beside.is_ok() || !self.has_other_ready(stage, pending.replica) {
+            if beside.is_ok() || !self.has_other_serving(stage, pending.replica) {
                 return beside;
             }
         }
@@ -143,12 +143,16 @@ impl<'a> Planner<'a> {
         .inspect_err(|_| self.add_group(old, spec))
     }
 
-    fn has_other_ready(&self, stage: StageIndex, replica: ReplicaId) -> bool {
+    fn has_other_serving(&self, stage: StageIndex, replica: ReplicaId) -> bool {
         let planned = &self.plan.placements;
         let mut others = planned
             .iter()
             .filter(|at| at.stage == stage && at.replica != replica);
-        others.any(|at| self.is_ready(&at.group_in(planned).collect()))
+        let is_up = |at: &&Placement| self.input.nodes[&at.node].health == NodeHealth::Up;
+        others.any(|at| {
+            let group = Vec::from_iter(at.group_in(planned));
+            self.serves(&group) && group.iter().all(is_up)
+        })
     }
 
     /// Adds a group on the best of the `allowed` nodes, if enough of them have room.

@@ -243,11 +243,10 @@ impl PlacementTracker {
 }
 
 /// Returns whether a replica has two placements or a substitute. The old one is removed as soon as the new one is ready.
-/// This includes each replica with `nodes`, whose move may wait until another replica is ready.
 fn has_moving_replica(deployment: &Deployment) -> bool {
     // Placements are sorted by stage and replica.
-    let is_same = |pair: &[Placement]| (pair[0].stage, pair[0].replica) == (pair[1].stage, pair[1].replica);
-    deployment.placements.windows(2).any(is_same)
+    let replicas = || deployment.request_targets().map(|at| (at.stage, at.replica));
+    replicas().zip(replicas().skip(1)).any(|(one, next)| one == next)
         || deployment
             .placements
             .iter()
