@@ -16,7 +16,7 @@ use crate::pool::worker::Worker;
 
 /// The run in which a process takes part. `RankSpec` in `_spec.py` has its serialized form.
 #[derive(Debug, Clone, Serialize)]
-pub(super) struct Membership {
+pub(crate) struct Membership {
     pub(super) number: u32,
     /// The host of rank 0.
     leader: String,

@@ -49,7 +49,8 @@ pub(super) async fn load(
     check_support().map_err(LoadError::Refused)?;
     let failed = |error: anyhow::Error| LoadError::Failed(format!("{error:#}"));
     let mut permit = Some(replica.shared.start_limiter.acquire(&replica.pool).await);
-    let spec = worker_spec(&inputs.code.source, replica, None, None).map_err(|error| failed(error.into()))?;
+    let spec =
+        worker_spec(&inputs.code.source, replica, None, None, None).map_err(|error| failed(error.into()))?;
     let mut template = TemplateProcess::start(replica, inputs).map_err(failed)?;
     let pid = template.process.pid();
     let started_at = Instant::now();
