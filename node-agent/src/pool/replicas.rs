@@ -64,6 +64,27 @@ impl Pool {
         worker.return_credits();
     }
 
+    /// Lets no request wait for a replica whose start is delayed for an unknown time. Returns whether new ones have waited.
+    pub(crate) fn stop_waiting_for(self: &Arc<Self>, replica: ReplicaId) -> bool {
+        let was_starting = {
+            let mut state = self.state.lock();
+            state
+                .replicas
+                .entry(replica)
+                .and_modify(|is_expected| *is_expected = false);
+            state.starting.remove(&replica)
+        };
+        self.publish_window();
+        self.update_suspects();
+        was_starting
+    }
+
+    /// Lets new requests wait again, after [`Self::stop_waiting_for`].
+    pub(crate) fn resume_waiting_for(&self, replica: ReplicaId) {
+        self.state.lock().starting.insert(replica);
+        self.publish_window();
+    }
+
     /// Returns whether the stage has one replica, as far as this node knows.
     pub(crate) fn has_one_replica(&self) -> bool {
         let stage = self.spec.stage(self.stage.stage);

@@ -14,6 +14,9 @@ use super::progress::StartReport;
 use super::replica::Replica;
 use crate::pool::worker::Worker;
 
+/// Time for which requests wait for the other ranks. After a failure, these usually need only a second or two to clean up.
+const MAX_REQUEST_WAIT: Duration = Duration::from_secs(5);
+
 /// The run in which a process takes part. `RankSpec` in `_spec.py` has its serialized form.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Membership {
@@ -114,7 +117,19 @@ impl Replica {
             .await
         };
         let line = || "waits until the other ranks can start".to_owned();
-        let member = report.during_with_line(join, || StartPhase::Waiting, line).await;
+        let mut join = std::pin::pin!(report.during_with_line(join, || StartPhase::Waiting, line));
+        let member = match tokio::time::timeout(MAX_REQUEST_WAIT, &mut join).await {
+            Ok(member) => member,
+            // Another node or the control plane may be down, so requests have to use other replicas.
+            Err(_) => {
+                let was_awaited = self.pool.stop_waiting_for(self.id);
+                let member = join.await;
+                if was_awaited {
+                    self.pool.resume_waiting_for(self.id);
+                }
+                member
+            }
+        };
         let Membership { number, run, .. } = member;
         self.update(|status| status.rank = Some(RankState::Running { number, run }));
         self.add_message(&format!("is rank {number}; {}", member.describe()));
