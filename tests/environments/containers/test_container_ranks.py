@@ -16,7 +16,10 @@ def test_only_nodes_with_the_flag_give_containers_their_network(docker: Docker) 
         cluster.start_node(1, "--containers-host-network")
         cluster.start_node(2)
         cluster.wait_until_ready()
-        assert "agent-2 keeps containers off its network" in cluster.refusal("ranks", image, **settings)
+        cluster.deploy(cluster.manifest("ranks", image, **settings), "--no-wait")
+        (reason,) = cluster.status()["pipelines"][0]["unplaced"]
+        assert "agent-2 keeps containers off its network" in reason
+        cluster.delete_pipelines()
 
         # The label attracts a rank, but gives no permission.
         cluster.stop("agent-2")

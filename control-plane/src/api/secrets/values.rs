@@ -72,8 +72,8 @@ fn find_placed<'a>(
 ) -> Option<(&'a Deployment, &'a StageSpec)> {
     let deployment = &model.rollouts.get(&key.revision)?.deployment;
     let stage = deployment.spec.stages.get(usize::from(key.stage.0))?;
-    let mut nodes = deployment.nodes_of(key.stage).into_iter();
-    let is_placed = nodes.any(|placed| node.is_none_or(|node| node == placed));
+    let mut placements = deployment.placements.iter().filter(|at| at.stage == key.stage);
+    let is_placed = placements.any(|at| node.is_none_or(|node| *node == at.node));
     (is_placed || is_preparing).then_some((deployment, stage))
 }
 
