@@ -75,6 +75,8 @@ class Engine:
     port: int | None
     image_secret: str | None
     fair_keys: bool | None
+    nodes: int | None
+    other_nodes: str | None
 
     def __post_init__(self) -> None:
         # Programs may compare the texts of these errors. New settings need no check here (ADR 62).
