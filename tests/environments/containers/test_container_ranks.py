@@ -1,5 +1,7 @@
 """The containers of a replica with `nodes` share the network of their hosts, but only with the operator's consent."""
 
+import json
+
 from containers.nodes import Nodes
 from containers.runtimes import Docker
 
@@ -16,10 +18,10 @@ def test_only_nodes_with_the_flag_give_containers_their_network(docker: Docker) 
         cluster.start_node(1, "--containers-host-network")
         cluster.start_node(2)
         cluster.wait_until_ready()
-        cluster.deploy(cluster.manifest("ranks", image, **settings), "--no-wait")
-        (reason,) = cluster.status()["pipelines"][0]["unplaced"]
-        assert "agent-2 keeps containers off its network" in reason
-        cluster.delete_pipelines()
+        file = cluster.directory / "ranks.yaml"
+        file.write_text(json.dumps(cluster.manifest("ranks", image, **settings), default=str))
+        plan = cluster.json("plan", file, env={"DOCKER_CONFIG": docker.registry.login}, status=None)
+        assert "agent-2 keeps containers off its network" in plan["unplaced"][0]
 
         # The label attracts a rank, but gives no permission.
         cluster.stop("agent-2")
