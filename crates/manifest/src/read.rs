@@ -46,12 +46,14 @@ impl Reader {
 
     /// Records a problem with a key.
     pub(super) fn record(&mut self, key: impl Into<String>, position: Position, message: impl Into<String>) {
-        if !self.is_full() {
-            self.problems.push(Problem {
-                position,
-                key: key.into(),
-                message: message.into(),
-            });
+        let problem = Problem {
+            position,
+            key: key.into(),
+            message: message.into(),
+        };
+        // A key may be read twice, if others depend on its value.
+        if !self.is_full() && !self.problems.contains(&problem) {
+            self.problems.push(problem);
         }
     }
 

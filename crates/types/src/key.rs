@@ -168,9 +168,14 @@ impl Rate {
     pub fn parse_tokens(text: &str) -> Result<Self, String> {
         text.parse().map_err(|_| {
             let found: String = text.chars().take(20).collect();
+            let has_period = |(_, period)| format!("1/{period}").parse::<Self>().is_ok();
+            let is_budget = text.split_once('/').is_some_and(|parts| !has_period(parts)) || text.contains('$');
+            let fix = match is_budget {
+                true => "gateways store no usage, so there are no budgets in money or for longer periods",
+                false => "write a whole number with all its digits, and a period",
+            };
             format!(
-                "expected 1 to {} tokens in a second, a minute or an hour, such as 200000/min, found {found:?}: \
-                 gateways store no usage, so there are no budgets in money or for longer periods",
+                "expected 1 to {} tokens in a second, a minute or an hour, such as 200000/min, found {found:?}: {fix}",
                 u32::MAX
             )
         })
@@ -266,6 +271,7 @@ mod tests {
         for text in ["200000", "0/min", "9000000/month", "9000000/d", "$50/h"] {
             let error = Rate::parse_tokens(text).unwrap_err();
             assert!(error.contains(&format!("200000/min, found {text:?}")), "{error}");
+            assert_eq!(error.contains("budgets"), text.starts_with(['9', '$']), "{error}");
         }
     }
 

@@ -14,6 +14,9 @@ pub(super) const HALF_LIFE: u32 = 512;
 pub(super) const MAX_ENTRIES: usize = 65_536;
 /// Number of different blocks that must follow a fork. A single conversation has fewer, even if its user edits a message.
 const MIN_BRANCHES: usize = 4;
+/// Standard deviations by which a count must exceed that of a common fork. A smaller share could otherwise pass it by
+/// chance, above all among the first requests, and would then stay common.
+const DEVIATIONS: f64 = 3.0;
 
 /// The blocks of the recent requests of one stage.
 #[derive(Default)]
@@ -104,8 +107,11 @@ impl Entry {
     /// A fork becomes common if its requests would keep half of a replica busy. It stays common down to a quarter,
     /// because each change moves its conversations.
     fn judge(&mut self, all_requests: u32, replicas: u32) {
-        let parts_of_replica = if self.is_common_fork { 4 } else { 2 };
-        let weight = u64::from(self.requests) * u64::from(replicas) * parts_of_replica;
-        self.is_common_fork = self.is_fork() && weight >= u64::from(all_requests);
+        let half_replica = f64::from(all_requests) / f64::from(replicas) / 2.0;
+        let threshold = match self.is_common_fork {
+            true => half_replica / 2.0,
+            false => half_replica + DEVIATIONS * half_replica.sqrt(),
+        };
+        self.is_common_fork = self.is_fork() && f64::from(self.requests) >= threshold;
     }
 }

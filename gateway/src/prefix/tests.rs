@@ -4,6 +4,8 @@ use std::time::Instant;
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
+use rand::rngs::SmallRng;
+use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 
 use super::prompt::{BLOCK_BYTES, MAX_BLOCKS, MAX_TEXT_BYTES};
@@ -106,6 +108,21 @@ fn each_of_many_tenants_has_one_key() {
 }
 
 #[test]
+fn chance_does_not_spread_tenants_below_the_threshold() {
+    let mut spread = 0;
+    for seed in 0..10 {
+        let (gateway, mut random) = (StagePrefixes::default(), SmallRng::seed_from_u64(seed));
+        // Each has two thirds of the share of a common prompt.
+        let tenants = (0..HALF_LIFE).map(|number| (number, random.random_range(0..3 * REPLICAS)));
+        let keys =
+            BTreeSet::from_iter(tenants.map(|(number, tenant)| (tenant, ask(&gateway, tenant, number))));
+        let has_several = |tenant: &u32| keys.iter().filter(|it| it.0 == *tenant).count() > 1;
+        spread += (0..3 * REPLICAS).filter(has_several).count();
+    }
+    assert!(spread <= 3, "{spread} of 120 tenants");
+}
+
+#[test]
 fn a_common_prompt_spreads_by_conversation_and_a_restarted_gateway_soon_agrees() {
     let context = text("context", 72_000);
     let turn = |conversation: u32, turns: usize| {
@@ -167,7 +184,7 @@ fn a_conversation_moves_once_if_a_share_crosses_the_threshold() {
         panic!("a twentieth is not common")
     };
     assert_eq!(keys_with(10), [of_tenant]);
-    let rising = keys_with(6);
+    let rising = keys_with(5);
     assert_eq!((rising.len(), rising[0]), (2, of_tenant));
     assert_eq!(keys_with(10), [rising[1]]);
     assert_eq!(keys_with(30), [rising[1], of_tenant]);

@@ -173,6 +173,8 @@ impl Report {
             node: placement.node.to_string(),
             gpus: placement.gpus.clone(),
         };
+        let mut placements = Vec::from_iter(placements.iter());
+        placements.sort_by_key(|at| (at.stage, at.replica, at.rank.map(|rank| rank.number)));
         Ok(Self {
             pipeline: spec.name.to_string(),
             changed,
@@ -180,7 +182,7 @@ impl Report {
             changes,
             models: spec.models().into_iter().map(Into::into).collect(),
             images: ImageReport::list(spec),
-            replicas: placements.iter().map(replica).collect(),
+            replicas: placements.into_iter().map(replica).collect(),
             notes: plan.notes,
             warnings: plan.warnings,
             unplaced: plan.unplaced,

@@ -11,6 +11,7 @@ pub(crate) mod extension;
 pub(crate) mod features;
 pub(crate) mod follow;
 pub(crate) mod gateways;
+mod idle_settings;
 pub(crate) mod images;
 mod interpreter;
 pub(crate) mod load;
@@ -54,6 +55,7 @@ pub(crate) async fn prepare(
 ) -> Result<(PipelineSpec, Option<Packed>, Vec<Weights>)> {
     let (mut spec, defaults) = load_with_defaults(file, options)?;
     print_warnings(&pasted_text::warnings(&spec));
+    print_warnings(&idle_settings::warnings(&spec));
     print_to_stderr(&plain_tokens::warnings(&spec));
     if defaults.pipeline.is_none() {
         keep_existing_name(cluster, file, options, &mut spec).await?;

@@ -40,7 +40,13 @@ impl StageSpec {
         problems.check(
             (2..=MAX_NODES_PER_REPLICA).contains(&nodes),
             &format!("{at}.nodes"),
-            || format!("expected 2 to {MAX_NODES_PER_REPLICA}, found {nodes}: without `nodes`, a replica has one node"),
+            || {
+                let fix = match nodes {
+                    0 | 1 => "without `nodes`, a replica has one node",
+                    _ => "for more copies of the model, raise `replicas` instead",
+                };
+                format!("expected 2 to {MAX_NODES_PER_REPLICA}, found {nodes}: {fix}")
+            },
         );
         let excluded = [
             ("sessions", engine.sessions.is_some()),
