@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
+use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
-use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 
 use super::prompt::{BLOCK_BYTES, MAX_BLOCKS, MAX_TEXT_BYTES};
