@@ -15,13 +15,14 @@ check-python: $(VENV)/.test ## run Ruff and mypy
 	MYPYPATH=python-worker/python:tests:tests/support:tests/features $(MYPY)/tools --follow-imports=silent $(TYPED)
 	MYPYPATH=python-worker/python:tests/support $(MYPY)/scripts $(WITHOUT_PACKAGES) \
 	  configs/release/*.py configs/helm/mosec/files/*.py examples/automation/service/*.py bench/support/figures.py bench/support/offline.py bench/calls/*.py \
-	  tests/ecosystem/clients/services/*.py bench/starts/*.py bench/monitoring/*.py bench/builds/*.py bench/overhead/request_cost.py
+	  tests/ecosystem/clients/services/*.py bench/fair_keys/*.py bench/starts/*.py bench/monitoring/*.py bench/builds/*.py bench/overhead/request_cost.py
 	MYPYPATH=python-worker/python:tests/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/jobs/*.py bench/report
 	MYPYPATH=python-worker/python:tests/support:bench:bench/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/tensors/*.py bench/tensors/service/*.py
 	MYPYPATH=python-worker/python:tests/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/autoscaling/*.py bench/support/offline.py
 	MYPYPATH=python-worker/python:tests/support:bench/inference $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/overload/*.py bench/overload/service/*.py
 	MYPYPATH=python-worker/python:tests/support:bench/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/hosts/*.py
 	MYPYPATH=python-worker/python:tests/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/affinity/*.py
+	MYPYPATH=python-worker/python:tests/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/support/offline.py bench/prefixes/*.py bench/prefixes/service/*.py
 	MYPYPATH=python-worker/python:tests/support:tests/environments:bench/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/inference/in_container.py
 	MYPYPATH=python-worker/python:tests/support:bench:bench/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/fleet/*.py bench/fleet/service/*.py
 	MYPYPATH=python-worker/python:tests/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/sockets/*.py bench/sockets/service/*.py

@@ -39,6 +39,7 @@ OF_STAGES = {
     "target_load": ["70%", "12.5%"],
     "max_concurrency": [2, 256],
     "private_directory": FLAGS,
+    "fair_keys": FLAGS,
     **dict.fromkeys(["replicas", "attempts", "max_requests"], (1, 2, 3)),
     **dict.fromkeys(["memory", "gpu_memory", "max_memory"], SIZES),
     **dict.fromkeys(["timeout", "start_timeout"], TIMES),
@@ -61,7 +62,7 @@ OF_ENGINES = {
     "image_secret": ["registry"],
     "nodes": [2, 8],
     "other_nodes": ["join {leader} {rank}"],
-    "affinity": ["prompt", "header:X-User"],
+    "affinity": ["prefix", "prompt", "header:X-User"],
     "host_header": ["localhost", "app.example.com"],
     "sessions": ["cookie", "header:X-Session", "field:task_id"],
 } | dict.fromkeys(["strict_health", "trust_forwarded", "redirect_root", "include_usage", "sticky_responses"], FLAGS)

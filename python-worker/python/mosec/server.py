@@ -132,6 +132,7 @@ class Server:
         jobs: bool | Jobs = False,
         protocol: str | None = None,
         private_directory: bool | None = None,
+        fair_keys: bool | None = None,
     ) -> Runtime:
         """Appends a stage to each route, and returns it.
 
@@ -156,7 +157,8 @@ class Server:
         `preload`: import the module once and fork the processes from there, so that later starts are fast.
         `affinity`: in a first stage, sends requests with the same "header:NAME", "cookie:NAME" or "model" to the same
         process, so that it can keep their model loaded. `private_directory`: each process runs in its own copy of the
-        service's directory, so that it can use files with fixed names.
+        service's directory, so that it can use files with fixed names. `fair_keys`: a free place goes to the waiting
+        API key with the fewest open requests, instead of the oldest request.
 
         `models`: values of a request's field `model` that select the route. Stages
         with the same path and the same models form one route.
@@ -231,6 +233,7 @@ class Server:
         image: str | None = None,
         port: int | None = None,
         image_secret: str | None = None,
+        fair_keys: bool | None = None,
         nodes: int | None = None,
         other_nodes: str | None = None,
     ) -> Engine:
@@ -241,7 +244,7 @@ class Server:
         all servers, or a list for each. `timeout`: longest time without data in s. `max_concurrency`: maximum number of
         requests in one server; further ones wait. `strip`: start of the path that the server does not get. `health`:
         path that responds without an error when the server is ready. `start_timeout`: maximum time until then,
-        in s. `affinity`: sends requests with the same "prompt", "header:NAME" or "cookie:NAME" to the same server.
+        in s. `affinity`: sends requests with the same "prefix", "prompt", "header:NAME" or "cookie:NAME" to one server.
         `public`: the routes need no API key, even if the service requires keys. `delivery`: "retry" repeats all
         requests of a server that fails, "at_most_once" none, and the default those for which this is harmless.
         `strict_health`: a 4xx from `health` is an error; the default if you set `health`. `trust_forwarded`: any client

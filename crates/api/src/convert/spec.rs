@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use mosec_types::feature::Feature;
 use mosec_types::spec::{
-    Batching, Delivery, EngineRules, EngineSpec, IMAGE_SECRET, ImageSpec, JobSpec, ModelFiles, Protocol,
-    PythonSource, SecretUse, Spread,
+    Affinity, Batching, Delivery, EngineRules, EngineSpec, IMAGE_SECRET, ImageSpec, JobSpec, ModelFiles,
+    Protocol, PythonSource, SecretUse, Spread,
 };
 use mosec_types::units::to_millis;
 use mosec_types::{KeyPolicy, PipelineSpec, RouteSpec, StageSpec};
@@ -208,6 +208,7 @@ impl From<&StageSpec> for proto::StageSpec {
             start_timeout,
             preload,
             private_directory,
+            fair_keys,
             max_replicas,
             target_load,
             secrets,
@@ -249,6 +250,7 @@ impl From<&StageSpec> for proto::StageSpec {
             start_timeout_ms: start_timeout.map(to_millis),
             preload,
             private_directory,
+            fair_keys,
             max_replicas,
             target_load,
             model_files: model_files.into_iter().map(Into::into).collect(),
@@ -331,6 +333,7 @@ impl TryFrom<proto::StageSpec> for StageSpec {
             start_timeout: message.start_timeout_ms.map(Duration::from_millis),
             preload: message.preload,
             private_directory: message.private_directory,
+            fair_keys: message.fair_keys,
             affinity: message.affinity.map(|text| parse("affinity", text)).transpose()?,
             max_replicas: message.max_replicas,
             target_load: message.target_load,
@@ -416,7 +419,12 @@ impl From<&EngineSpec> for proto::EngineSpec {
             command: engine.command.clone(),
             health: engine.health.clone(),
             start_timeout_ms: to_millis(engine.start_timeout),
-            affinity: engine.affinity.clone().map(Into::into),
+            affinity: engine
+                .affinity
+                .clone()
+                .filter(|it| *it != Affinity::Prefix)
+                .map(Into::into),
+            prefix_affinity: engine.affinity == Some(Affinity::Prefix),
             strict_health: engine.rules.strict_health,
             safe_retries: engine.rules.safe_retries,
             check_forwarded: engine.rules.check_forwarded,
@@ -438,7 +446,10 @@ impl TryFrom<proto::EngineSpec> for EngineSpec {
     type Error = ConvertError;
 
     fn try_from(message: proto::EngineSpec) -> Result<Self, ConvertError> {
-        let affinity = message.affinity.map(|text| parse("engine.affinity", text));
+        let affinity = match message.prefix_affinity {
+            true => Some(Ok(Affinity::Prefix)),
+            false => message.affinity.map(|text| parse("engine.affinity", text)),
+        };
         Ok(Self {
             command: message.command,
             health: message.health,

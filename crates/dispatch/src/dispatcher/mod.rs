@@ -387,7 +387,10 @@ impl Dispatcher {
                 let pinned = oldest
                     .pin()
                     .and_then(|pin| state.targets.find_open(|target| target.name() == pin.node));
-                pinned.or_else(|| state.targets.pick_by_affinity(key, |target| target.name()))
+                pinned.or_else(|| match self.config.has_prefix_affinity {
+                    true => state.targets.pick_by_prefix(key, |target| target.name(), now),
+                    false => state.targets.pick_by_affinity(key, |target| target.name()),
+                })
             });
             let collected = (!is_retry).then(|| {
                 // The time before `oldest` arrived belongs to requests that have expired or were sent earlier.
@@ -424,11 +427,12 @@ impl Dispatcher {
                 && state.targets.has_other_below(id, load.in_flight + requests.len());
             let sent = self.open_batch(id, requests.len(), load, None, is_movable, now);
             self.metrics.batches.record_size(requests.len());
+            let open_requests = state.queue.waiting.record_start(&requests);
             let batch = DispatchedBatch {
                 stage: self.config.key,
                 number,
                 requests,
-                owner: sent.into_owner(number, state.queue.take_job_turn()),
+                owner: sent.into_owner(number, state.queue.take_job_turn(), open_requests),
                 collected,
                 part: None,
             };

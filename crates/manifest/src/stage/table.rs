@@ -258,6 +258,13 @@ pub fn limits() -> Vec<Setting> {
                  than 1.",
             )
             .read(|stage, count| stage.max_concurrency = Some(count)),
+        Key::flag("fair_keys")
+            .with("default", false)
+            .help(
+                "Whether a free place goes to the waiting API key with the fewest open requests, instead of \
+                 the oldest request. An engine also needs `max_concurrency`.",
+            )
+            .read(|stage, is_on| stage.fair_keys = is_on),
         Key::count("max_requests")
             .help("Number of requests after which a worker process is replaced.")
             .read(|stage, count| stage.max_requests = Some(count)),
@@ -292,10 +299,13 @@ pub fn limits() -> Vec<Setting> {
             )
             .read(|stage, is_on| stage.private_directory = is_on),
         Key::text("affinity")
-            .with("pattern", any_case("^(prompt|model|(header|cookie):[^ ]+)$"))
+            .with(
+                "pattern",
+                any_case("^(prefix|prompt|model|(header|cookie):[^ ]+)$"),
+            )
             .help(
                 "Sends related requests to the same replica of a first stage: by `header:NAME` or \
-                 `cookie:NAME`, for workers also by `model`, and for engines by `prompt`.",
+                 `cookie:NAME`, for workers also by `model`, and for engines by `prefix` or `prompt`.",
             )
             .read(|stage, affinity| match &mut stage.engine {
                 Some(engine) => engine.affinity = Some(affinity),

@@ -62,6 +62,7 @@ fn defaults_are_those_of_mosec() {
         start_timeout: None,
         preload: false,
         private_directory: false,
+        fair_keys: false,
         affinity: None,
         max_replicas: None,
         target_load: None,
@@ -374,7 +375,7 @@ fn mistakes_with_engines_are_reported_with_their_position() {
         (
             ENGINE,
             "    affinity: user\n",
-            "p.yaml:5:15: stages[0].affinity: expected prompt, model, header:NAME or cookie:NAME, found \"user\"",
+            "p.yaml:5:15: stages[0].affinity: expected prefix, prompt, model, header:NAME or cookie:NAME, found \"user\"",
         ),
         (
             ENGINE,

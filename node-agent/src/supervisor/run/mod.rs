@@ -69,8 +69,9 @@ impl Replica {
                 return exit;
             }
             inputs.code.record_ready();
-            for change in &inputs.code.changes {
-                self.update(|status| status.add_warning(change));
+            let of_image = inputs.image.iter().flat_map(|image| &image.warning);
+            for warning in inputs.code.changes.iter().chain(of_image) {
+                self.update(|status| status.add_warning(warning));
             }
             run.serve(limits).await
         };
@@ -185,9 +186,12 @@ impl<'a> Run<'a> {
                 Ok(())
             }
             // The worker has logged it.
-            Ok(WorkerEvent::Warning { text }) => {
+            Ok(WorkerEvent::Warning { text, has_ended }) => {
                 let text = self.process.mask.text(text);
-                replica.update(|status| status.add_warning(&text));
+                replica.update(|status| match has_ended {
+                    false => status.add_warning(&text),
+                    true => status.warnings.retain(|warning| !text.starts_with(warning)),
+                });
                 Ok(())
             }
             Ok(_) => Ok(()),
