@@ -46,6 +46,7 @@ PYTHON_LOCKS = [
     ("truss.in", "truss.txt", ()),
     ("tensors.in", "tensors.txt", ()),
     ("triton.in", "triton.txt", ("--no-deps",)),
+    ("vllm.in", "vllm.txt", ("--override", "vllm.overrides")),
     ("release.in", "release.txt", TESTED_VERSIONS),
     ("docs.in", "docs.txt", TESTED_VERSIONS),
     ("newest.in", "newest.txt", ("--python-version", "3.15")),

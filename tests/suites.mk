@@ -105,6 +105,9 @@ test-portable: wheel-dev programs $(REFERENCE)/.installed target/python-env/.ins
 test-generation: wheel-dev ## test engines and generators during failures and updates
 	$(BIN)/$(PYTEST) tests/features/generation $(if $(FULL),-vv -s,$(PARALLEL) 2)
 
+test-vllm: wheel-dev $(VLLM)/.installed ## test the real vLLM for CPUs, also on several nodes (installs 6 GB, and needs root)
+	$(BIN)/$(PYTEST) -s tests/features/generation/test_vllm*.py --vllm=$(VLLM)/bin/vllm
+
 test-calls: wheel-dev ## test calls between stages on two nodes, during failures and updates, traces, and failing replicas
 	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/features/calls tests/features/traces tests/features/outliers
 

@@ -15,11 +15,11 @@ from support import GPUS  # noqa: E402
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--vllm", metavar="PROGRAM", help="run test_vllm.py with this program")
+    parser.addoption("--vllm", metavar="PROGRAM", help="run test_vllm*.py with this program")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    return True if collection_path.name == "test_vllm.py" and not config.getoption("--vllm") else None
+    return True if collection_path.match("test_vllm*.py") and not config.getoption("--vllm") else None
 
 
 @pytest.fixture(scope="session")

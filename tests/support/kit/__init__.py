@@ -9,6 +9,7 @@ from .client import Response, call, fetch, fetch_text, read_metric
 from .clock import Clock
 from .cluster import Cluster
 from .load import Load
+from .network import Network
 from .process import Process, is_running
 from .sandbox import PROGRAMS, ROOT, Sandbox
 from .standalone import Program, Service
@@ -22,6 +23,7 @@ __all__ = [
     "Clock",
     "Cluster",
     "Load",
+    "Network",
     "Process",
     "Program",
     "Response",

@@ -2,10 +2,11 @@
 
 import os
 import resource
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 
 import pytest
 
+from .network import Network
 from .process import Process
 
 
@@ -22,6 +23,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if "MOSEC_TEST_LONG" not in os.environ:
         config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("long")])
         items[:] = [item for item in items if not item.get_closest_marker("long")]
+
+
+@pytest.fixture
+def host_network() -> Iterator[Network]:
+    if not Network.is_available():
+        pytest.skip("needs Linux, the program ip and permission for unshare")
+    with Network() as network:
+        yield network
 
 
 @pytest.hookimpl(wrapper=True)
