@@ -10,8 +10,8 @@ use mosec_scheduler::planner::failures::StartFailures;
 use mosec_scheduler::reconcile::placement::fit::{Fit, UpdateRoom};
 use mosec_scheduler::reconcile::placement::in_place;
 use mosec_scheduler::state::{Model, Rollout, check_routes, check_secrets};
-use mosec_types::topology::{Deployment, Phase};
-use mosec_types::{PipelineSpec, Revision};
+use mosec_types::topology::{Deployment, Phase, Placement};
+use mosec_types::{NodeId, PipelineSpec, ReplicaId, Revision};
 
 use super::features;
 use crate::api::cluster::history::check_no_former_history;
@@ -113,6 +113,7 @@ fn plan_response(
     let stopped = serving.filter(|_| fit == Fit::InPlace && replacement.is_some());
     warnings.extend(stopped.and_then(|it| drain_warning(model, it)));
     warnings.extend(serving.and_then(|_| canary_warning(&rollout.deployment.spec)));
+    warnings.extend(shared_node_warning(&plan.placements));
     let used = BTreeSet::from_iter(plan.placements.iter().map(|at| &at.node));
     for node in &failures.full_disks {
         match used.contains(node) {
@@ -145,6 +146,27 @@ fn drain_warning(model: &Model, serving: &Rollout) -> Option<String> {
     ))
 }
 
+/// Warns if one node has a rank of each replica of a stage. Without that node, none of them could serve.
+fn shared_node_warning(placements: &[Placement]) -> Option<String> {
+    let replicas_of = |stage, node: Option<&NodeId>| {
+        let own = placements.iter().filter(|at| at.stage == stage);
+        let there = own.filter(|at| node.is_none_or(|node| at.node == *node));
+        BTreeSet::from_iter(there.map(|at| at.replica)).len()
+    };
+    // Such a node has a rank of the first replica.
+    let mut first = placements
+        .iter()
+        .filter(|at| at.rank.is_some() && at.replica == ReplicaId(1));
+    let shared = first.find(|at| {
+        let count = replicas_of(at.stage, None);
+        count > 1 && replicas_of(at.stage, Some(&at.node)) == count
+    })?;
+    Some(format!(
+        "each replica has a rank on node {}, so requests fail if it is lost: add nodes until two replicas share none",
+        shared.node
+    ))
+}
+
 /// Warns if a replica of the canary would get at least twice the requests of one after the rollout.
 fn canary_warning(spec: &PipelineSpec) -> Option<String> {
     let canary = spec.rollout.canary.as_ref().filter(|it| it.replicas > 0)?;
@@ -161,7 +183,7 @@ fn canary_warning(spec: &PipelineSpec) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use mosec_scheduler::fixtures::{
-        gpu_stage, model, node_with_gpus, pipeline, placement, rollout, stage, up_node, with_canary,
+        gpu_stage, group, model, node_with_gpus, pipeline, placement, rollout, stage, up_node, with_canary,
     };
     use mosec_types::topology::Placement;
 
@@ -259,6 +281,23 @@ mod tests {
                 expected
             );
         }
+    }
+
+    #[test]
+    fn a_node_that_all_replicas_need_causes_a_warning() {
+        let warning = |groups: &[[&str; 2]]| {
+            let ranks = (1..)
+                .zip(groups)
+                .flat_map(|(replica, nodes)| group(replica, nodes, None));
+            shared_node_warning(&Vec::from_iter(ranks))
+        };
+        assert!(warning(&[["a", "b"], ["b", "c"]]).unwrap().contains("on node b,"));
+        assert_eq!(warning(&[["a", "b"], ["b", "c"], ["c", "a"]]), None);
+        assert_eq!(warning(&[["a", "b"]]), None);
+        assert_eq!(
+            shared_node_warning(&[placement(0, 1, "a"), placement(0, 2, "a")]),
+            None
+        );
     }
 
     #[test]

@@ -117,7 +117,7 @@ impl fmt::Display for Obstacle {
             Self::NoHostNetwork => f.write_str(
                 "keeps containers off its network, which `nodes` needs (start its agent with --containers-host-network)",
             ),
-            Self::HasRank => f.write_str("runs one of its current ranks"),
+            Self::HasRank => f.write_str("runs one of its current ranks (add a node, or stop the agent that has to go and accept an outage)"),
             Self::NoSpreadLabel { key } => write!(f, "has no label {key}, which spread requires"),
             Self::Spread { key, value, max } => {
                 write!(f, "has {key}={value}, where the spread limit of {max} is reached")

@@ -253,7 +253,12 @@ impl<'a> RevisionView<'a> {
                 .flatten();
             let other = nodes.find(|node| **node != placement.node);
             let other_failure = other.map_or(String::new(), |node| {
-                format!(" (another replica failed on node {node})")
+                let kind = if placement.rank.is_some() {
+                    "rank"
+                } else {
+                    "replica"
+                };
+                format!(" (another {kind} failed on node {node})")
             });
             let error = worker
                 .last_error

@@ -208,8 +208,10 @@ impl<'a> Planner<'a> {
         let mut unplaced = self.explain_unplaced(stage, spec, pending.replica);
         unplaced.shortage = Some(shortage);
         for at in &pending.old {
-            if unplaced.reasons.iter().all(|(node, _)| *node != at.node) {
-                unplaced.reasons.push((at.node.clone(), Obstacle::HasRank));
+            match unplaced.reasons.iter_mut().find(|(node, _)| *node == at.node) {
+                Some((_, reason @ Obstacle::Full(_))) => *reason = Obstacle::HasRank,
+                Some(_) => {}
+                None => unplaced.reasons.push((at.node.clone(), Obstacle::HasRank)),
             }
         }
         self.plan.unplaced.push(unplaced);
