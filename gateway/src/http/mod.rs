@@ -8,7 +8,6 @@ pub(crate) mod errors;
 pub(crate) mod events;
 pub(crate) mod file_body;
 pub(crate) mod hint;
-pub(crate) mod json;
 pub(crate) mod reply;
 pub(crate) mod request_body;
 pub(crate) mod resend;

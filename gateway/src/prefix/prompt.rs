@@ -8,7 +8,7 @@ use memchr::memchr;
 use serde::de::IgnoredAny;
 use siphasher::sip::SipHasher13;
 
-use crate::http::json::{Name, read, skip, to_standard};
+use crate::json::{Name, read, skip, to_standard};
 
 /// About 250 tokens. An engine processes fewer in a few milliseconds.
 pub(super) const BLOCK_BYTES: usize = 1024;

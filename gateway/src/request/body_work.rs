@@ -5,8 +5,8 @@ use hyper::header::CONTENT_LENGTH;
 use mosec_types::ErrorCode;
 
 use super::inbound::Inbound;
-use crate::http::json::{self, Edit, Object};
 use crate::http::request_body::RequestBody;
+use crate::json::{self, Edit, Object};
 use crate::limits::body_memory::MemoryPermit;
 use crate::shared::Shared;
 

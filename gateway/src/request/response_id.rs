@@ -4,7 +4,7 @@ use mosec_dispatch::pin::Owner;
 use serde_json::Value;
 
 use crate::http::edited_body::Editor;
-use crate::http::json::{self, Edit, Object};
+use crate::json::{self, Edit, Object};
 
 pub(super) const SEPARATOR: &str = "-mosec-";
 const PREVIOUS: &str = "previous_response_id";

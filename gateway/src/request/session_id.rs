@@ -12,7 +12,7 @@ use mosec_types::spec::{Affinity, Sessions};
 
 use super::response_id::SEPARATOR;
 use crate::http::edited_body::Editor;
-use crate::http::json::{self, Edit};
+use crate::json::{self, Edit};
 use crate::routing::route::Route;
 
 const PROCESS_DIGITS: usize = 16;

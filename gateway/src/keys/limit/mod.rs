@@ -139,6 +139,10 @@ impl LocalKeyUse {
             return Err(ExceededKeyLimit::Parallel);
         }
         let Some(rate) = share.rate else { return Ok(()) };
+        // Even the smallest share allows one request, which may have any number of tokens.
+        if let Some(retry_after) = self.time_until_room(rate).filter(|_| share.counts_tokens) {
+            return Err(ExceededKeyLimit::Rate { retry_after });
+        }
         let granted = granted.map(|it| it.rate);
         let until_full = self.until_full + interval(rate);
         let wait = until_full.saturating_sub(share.bucket_size(rate, granted));

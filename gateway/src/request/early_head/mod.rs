@@ -17,8 +17,8 @@ use tokio::time::Instant;
 use self::body::LateBody;
 use crate::http::errors::ErrorFormat;
 use crate::http::events::{self, KEEP_ALIVE_INTERVAL};
-use crate::http::json::to_standard;
 use crate::http::reply::Reply;
+use crate::json::to_standard;
 use crate::routing::route::{Route, RouteKind};
 
 /// Time after which the head is sent, as in workers. Until then, an error has its own status.

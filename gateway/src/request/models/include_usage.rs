@@ -4,7 +4,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use crate::http::edited_body::Editor;
-use crate::http::json::{self, Edit, Object};
+use crate::json::{self, Edit, Object};
 
 const OPTIONS: &str = "stream_options";
 const INCLUDE: &str = "include_usage";

@@ -9,7 +9,7 @@ use percent_encoding::percent_decode_str;
 use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 
 use super::form;
-use crate::http::json::{Name, to_standard};
+use crate::json::{Name, to_standard};
 
 const FIELD: &str = "model";
 

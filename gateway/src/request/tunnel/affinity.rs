@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::request_body::ClientBody;
-use crate::http::json::{read, skip, to_standard};
+use crate::json::{read, skip, to_standard};
 use crate::request::body_work;
 use crate::request::session_id::affinity_key;
 use crate::routing::Router;

@@ -12,7 +12,7 @@ use percent_encoding::percent_decode_str;
 
 use super::forwarded::{self, ClientConnection};
 use crate::http::connection_headers::remove_connection_headers;
-use crate::http::json::{Object, to_standard};
+use crate::json::{Object, to_standard};
 use crate::request::inbound::Inbound;
 use crate::request::job;
 use crate::routing::route::Route;

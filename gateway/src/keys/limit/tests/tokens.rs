@@ -29,6 +29,24 @@ fn a_debt_stops_the_key_until_it_is_regained() {
 }
 
 #[test]
+fn a_debt_also_stops_the_key_at_a_gateway_that_has_not_seen_it() {
+    let mut cluster = cluster("6000/min", 2);
+    let share = cluster.share;
+    cluster.gateways[0].correct(&share, 0, 12_000, Duration::ZERO);
+    for (time, has_room) in [(3 * SECOND, false), (50 * SECOND, false), (70 * SECOND, true)] {
+        while cluster.now() < time {
+            cluster.step();
+        }
+        let now = cluster.now();
+        assert_eq!(
+            cluster.gateways[1].has_room(&share, now),
+            has_room,
+            "after {time:?}"
+        );
+    }
+}
+
+#[test]
 fn a_returned_reservation_is_available_at_once_but_does_not_enlarge_the_bucket() {
     let (share, mut usage) = (cluster("1000/min", 1).share, LocalKeyUse::default());
     usage.correct(&share, 0, 1000, Duration::ZERO);

@@ -14,9 +14,10 @@ use mosec_dispatch::pin::{self, Owner};
 use mosec_types::spec::Sessions;
 use mosec_types::{ErrorCode, ReplicaId, RequestId};
 
+use crate::http::edited_body;
 use crate::http::reply::{Failure, Reply};
 use crate::http::response::{self, HttpResponse};
-use crate::http::{edited_body, json};
+use crate::json;
 use crate::request::body_work;
 use crate::request::inbound::Inbound;
 use crate::request::receive::{max_bytes, read_early};
