@@ -69,6 +69,7 @@ OF_ENGINES = {
 NEEDS = {
     "max_start_wait": "idle_timeout",
     "max_replicas": "max_concurrency",
+    "fair_keys": "max_concurrency",
     "target_load": "max_replicas",
     "gpu_memory": "gpus",
     "port": "image",
