@@ -4,6 +4,7 @@ Each rank has half of the vocabulary, so the answers need both.
 """
 
 import contextlib
+import json
 import random
 import shlex
 import shutil
@@ -15,12 +16,13 @@ from typing import Any
 import psutil
 import pytest
 from counting_model import LAST_NUMBER, CountingModel, continuation
-from kit import Cluster, Load, Network, call, is_running, read_metric
+from kit import Cluster, Load, Network, fetch_text, is_running, read_metric
 
 START_TIMEOUT = 900
 # Two replicas, and a node that replaces the lost one.
 NODES = 5
 TOKENS = 8
+JSON = {"content-type": "application/json"}
 
 
 class Hosts(Cluster):
@@ -41,7 +43,8 @@ class Hosts(Cluster):
     def count(self) -> None:
         number = random.randint(1, LAST_NUMBER)
         request = {"model": "count", "prompt": f"after {number}", "max_tokens": TOKENS, "temperature": 0}
-        assert call(f"{self.url}/v1/completions", request)["choices"][0]["text"] == continuation(number, TOKENS)
+        text = fetch_text(f"{self.url}/v1/completions", json.dumps(request).encode(), JSON)
+        assert json.loads(text)["choices"][0]["text"] == continuation(number, TOKENS)
 
     def load(self) -> Load:
         return Load(*[self.count] * 4, pause=0)
@@ -88,7 +91,7 @@ def manifest(program: str, model: Path, version: int) -> dict[str, Any]:
     env |= {"OMP_NUM_THREADS": 1, "VLLM_CPU_OMP_THREADS_BIND": "nobind", "VLLM_NO_USAGE_STATS": 1, "HF_HUB_OFFLINE": 1}
     stage = {"name": "vllm", "replicas": 2, "nodes": 2, "gpus": 1, "env": env, "start_timeout": f"{START_TIMEOUT}s"}
     stage |= {"engine": f"{command} --uds {{socket}}", "other_nodes": f"{command} --headless"}
-    return {"pipeline": "count", "stages": [stage]}
+    return {"pipeline": "count", "source": model, "stages": [stage]}
 
 
 def processes(ranks: list[Any]) -> list[psutil.Process]:
