@@ -34,9 +34,18 @@ impl Pool {
 
     /// Runs the next suspects, or returns all suspects to their owners if no replica on this node is expected to take them.
     pub(super) fn update_suspects(self: &Arc<Self>) {
+        self.return_suspects_if(|state| state.expected_replicas() == 0 || state.is_closed());
+    }
+
+    /// Returns all suspects to their owners, which can use other nodes.
+    pub(crate) fn return_suspects(self: &Arc<Self>) {
+        self.return_suspects_if(|_| true);
+    }
+
+    fn return_suspects_if(self: &Arc<Self>, condition: impl FnOnce(&PoolState) -> bool) {
         let stranded = {
             let mut state = self.state.lock();
-            if state.expected_replicas() == 0 || state.is_closed() {
+            if condition(&state) {
                 std::mem::take(&mut state.suspects)
             } else {
                 VecDeque::new()

@@ -3,6 +3,7 @@
 //! An agent never starts a rank on its own. It reports that the rank waits, and starts it when the topology has a new run for
 //! its group. It kills the rank when that run has disappeared.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -136,6 +137,22 @@ impl Replica {
         Some(member)
     }
 
+    /// Runs while a process starts. Lets the suspects of the last crash use another replica before they expire.
+    ///
+    /// They may be innocent, because rank 0 of vLLM can exit before the rank that has lost its worker.
+    pub(super) async fn limit_wait_of_suspects(&self) -> Infallible {
+        if self.rank.is_some_and(|rank| rank.number == 0) {
+            tokio::time::sleep(self.stage.timeout / 2).await;
+            self.wait_for_topology(|topology| {
+                let (deployment, own) = self.find_placement(topology)?;
+                has_working_group(topology, deployment, own).then_some(())
+            })
+            .await;
+            self.pool.return_suspects();
+        }
+        std::future::pending().await
+    }
+
     /// Reports that this rank has no process, so that the others end.
     pub(super) fn leave_group(&self) {
         if self.rank.is_some() {
@@ -211,14 +228,21 @@ impl Replica {
 ///
 /// Requests hang if a rank has disappeared. But the node may only lack the control plane, so the last group keeps serving.
 fn should_step_aside(topology: &Topology, deployment: &Deployment, own: &Placement) -> bool {
-    let is_up = |at: &Placement| {
-        topology
-            .node(&at.node)
-            .is_some_and(|node| node.health == NodeHealth::Up)
-    };
-    let works = |at: &Placement| is_up(at) && at.run().is_some_and(|run| run.phase == RunPhase::Serving);
-    let placements = &deployment.placements;
+    own.group_in(&deployment.placements)
+        .any(|at| at != own && !is_up(topology, at))
+        && has_working_group(topology, deployment, own)
+}
+
+/// Returns whether the stage of `own` has a group that serves, and whose nodes are all up.
+fn has_working_group(topology: &Topology, deployment: &Deployment, own: &Placement) -> bool {
+    let works =
+        |at: &Placement| is_up(topology, at) && at.run().is_some_and(|run| run.phase == RunPhase::Serving);
     let mut groups = deployment.request_targets().filter(|at| at.stage == own.stage);
-    own.group_in(placements).any(|at| at != own && !is_up(at))
-        && groups.any(|at| at.group_in(placements).all(works))
+    groups.any(|at| at.group_in(&deployment.placements).all(works))
+}
+
+fn is_up(topology: &Topology, placement: &Placement) -> bool {
+    topology
+        .node(&placement.node)
+        .is_some_and(|node| node.health == NodeHealth::Up)
 }

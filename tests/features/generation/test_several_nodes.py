@@ -137,6 +137,20 @@ def test_rank_0_ends_without_a_request_if_another_rank_does(hosts: Hosts) -> Non
     assert {(it["node"], f"rank {it['rank']} starts") for it in after} <= lines
 
 
+def test_requests_use_another_replica_if_rank_0_has_exited_first_and_restarts_slowly(hosts: Hosts) -> None:
+    hosts.start_hosts(4)
+    hosts.deploy(hosts.manifest(replicas=2, timeout="20s"))
+    before = hosts.wait_for_ranks(4)
+    (hosts.directory / "hold-start").touch()
+    # The main process of vLLM also reports the end of its worker late.
+    psutil.Process(before[1]["pid"]).suspend()
+    kill_engine(before[1])
+    with hosts.load() as load:
+        load.wait_until(lambda: not is_running(before[0]["pid"]), "the end of rank 0")
+        load.wait_for_responses(2)
+    assert "exited with code 1" in hosts.ranks()[0]["last_error"]
+
+
 @pytest.mark.parametrize("cause", ["drain", "update", "stopping agent"])
 def test_other_ranks_stay_until_rank_0_has_finished_its_requests(hosts: Hosts, cause: str) -> None:
     hosts.start_hosts(2 if cause == "stopping agent" else 4)
@@ -209,7 +223,8 @@ def test_rank_0_steps_aside_while_the_host_of_another_rank_is_frozen(hosts: Host
             process.resume()
     assert pids(hosts.wait_for_ranks(4)) == pids(before)
     # The replica gets requests again.
-    hosts.kill(before[2]["node"])
+    for rank in before[2:]:
+        hosts.kill(rank["node"])
     assert hosts.add(0) == 11
 
 
@@ -254,8 +269,12 @@ def test_without_the_control_plane_replicas_serve_but_a_broken_one_stays_down(ho
         hosts.start_member()
         after = hosts.wait_for_ranks(4, without=pids(before[:2]))
         assert pids(after[2:]) == pids(before[2:])
+    # The restarted member stops first, and ranks would then wait for it.
+    hosts.mosectl("delete", "sum")
+    hosts.wait_for_end(after)
 
 
+@pytest.mark.long
 def test_pipelines_that_start_on_demand_share_the_same_nodes(hosts: Hosts) -> None:
     hosts.start_hosts(3)
     for name in ("one", "two"):

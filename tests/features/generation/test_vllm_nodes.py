@@ -67,7 +67,9 @@ class Hosts(Cluster):
             print(f"{fault.__name__}: routing stops within {time.monotonic() - start:.1f} s", flush=True)
             wait_for_end(load, ending)
             load.wait_for_responses(5)
-        print(f"{fault.__name__}: {sum(load.counts)} exact responses, {self.retries() - retries:.0f} retries", flush=True)
+        print(
+            f"{fault.__name__}: {sum(load.counts)} exact responses, {self.retries() - retries:.0f} retries", flush=True
+        )
 
     def wait_for_replicas(self, without: list[Any]) -> list[list[Any]]:
         """Waits until two replicas serve without these ranks. Returns the ranks of each, in their order."""

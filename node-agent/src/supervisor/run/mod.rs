@@ -65,7 +65,11 @@ impl Replica {
         let mut run = Run::new(self, started, shutdown);
         let member = run.member.clone();
         let start_and_serve = async {
-            if let Err(exit) = run.start(report, start_permit, replacement).await {
+            let start = tokio::select! {
+                start = run.start(report, start_permit, replacement) => start,
+                never = self.limit_wait_of_suspects() => match never {},
+            };
+            if let Err(exit) = start {
                 return exit;
             }
             inputs.code.record_ready();

@@ -2,6 +2,7 @@
 
 Like vLLM, no rank notices that another has ended until a request needs it. Rank 0 then responds with 500, and fails.
 While the file `hold` exists in the directory `STATE`, requests with a negative number wait.
+While `hold-start` exists, no rank completes its start.
 """
 
 import os
@@ -74,6 +75,8 @@ if __name__ == "__main__":
     print(f"rank {rank} starts", flush=True)
     if os.environ.get("BROKEN_HOST"):
         sys.exit("this host is broken")
+    while (STATE / "hold-start").exists():
+        time.sleep(0.05)
     if rank == 0:
         lead(leader, int(sys.argv[4]))
     follow(rank, leader)
