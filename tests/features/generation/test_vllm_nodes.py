@@ -16,7 +16,7 @@ from typing import Any
 import psutil
 import pytest
 from counting_model import LAST_NUMBER, CountingModel, continuation
-from kit import Cluster, Load, Network, fetch_text, is_running, read_metric
+from kit import TIMEOUT, Cluster, Load, Network, fetch_text, is_running, read_metric
 
 START_TIMEOUT = 900
 # Two replicas, and a node that replaces the lost one.
@@ -93,6 +93,8 @@ def manifest(program: str, model: Path, version: int) -> dict[str, Any]:
     env |= {"OMP_NUM_THREADS": 1, "VLLM_CPU_OMP_THREADS_BIND": "nobind", "VLLM_NO_USAGE_STATS": 1, "HF_HUB_OFFLINE": 1}
     stage = {"name": "vllm", "replicas": 2, "nodes": 2, "gpus": 1, "env": env, "start_timeout": f"{START_TIMEOUT}s"}
     stage |= {"engine": f"{command} --uds {{socket}}", "other_nodes": f"{command} --headless"}
+    # Requests may wait half of this time for a restart, and the clients wait all of it.
+    stage["timeout"] = f"{TIMEOUT}s"
     return {"pipeline": "count", "source": model, "stages": [stage]}
 
 
