@@ -39,5 +39,5 @@ def test_each_suite_is_a_step_of_ci():
     suites = set(re.findall(r"^(test-[a-z-]+):", (ROOT / "tests/suites.mk").read_text(), re.MULTILINE))
     steps = set(re.findall(r"[a-z-]+", " ".join(lines("env", "COLUMNS=1000", ".ci/run", "--help"))))
     in_make_test = {"test-python", "test-rust", "test-tensors"}
-    assert suites - steps == {"test-slow", "test-python-quick", "test-images"} | in_make_test
+    assert suites - steps == {"test-slow", "test-python-quick", "test-images", "test-vllm"} | in_make_test
     assert "test" in steps
