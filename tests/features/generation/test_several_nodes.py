@@ -237,6 +237,7 @@ def test_ranks_that_cannot_meet_fail_with_their_nodes_and_port(hosts: Hosts) -> 
     assert "the ranks on the nodes agent-1, agent-2 meet at port 2" in error
 
 
+@pytest.mark.long
 def test_a_replica_leaves_the_host_on_which_a_rank_cannot_start(hosts: Hosts) -> None:
     hosts.start_hosts(1)
     hosts.start_host(2, "--worker-env=BROKEN_HOST", env={"BROKEN_HOST": "1"})
