@@ -169,6 +169,7 @@ pub(super) fn schema() -> serde_json::Value {
             None => {}
         }
     }
+    stage["dependentRequired"]["other_nodes"] = json!(["nodes"]);
     stage["dependentRequired"]["target_load"] = json!(["max_replicas"]);
     stage
 }
