@@ -37,7 +37,7 @@ def write_local_images(tmp_path, **images):
     """`images`: the ID and the digests of each image that the runtime has."""
     outputs = {name: json.dumps([{"Id": id, "RepoDigests": digests}]) for name, (id, digests) in images.items()}
     cases = " ".join(f"{name}) echo '{output}';;" for name, output in outputs.items())
-    write_program(tmp_path / "registry/podman", f'case "$3" in {cases} *) exit 1;; esac')
+    write_program(tmp_path / "registry/podman", f'case "$4" in {cases} *) exit 1;; esac')
 
 
 def write(directory, *stages, **keys):
