@@ -19,6 +19,8 @@ bench-queries: $(MODELS)/.wheel ## measure queries beside a long list, with a re
 	PYTHONPATH=bench/support $(MODELS)/bin/python bench/inference/embeddings.py queries
 
 bench-containers: $(VENV)/.test $(if $(MEASURE),,install-wheel) $(REFERENCE)/.installed ## compare engines in containers with the same ones outside (needs root, wrk, and what .ci/docker installs)
+# The registry is downloaded at its first use, which is impossible in the namespace.
+	PYTHONPATH=tests/support:tests/environments $(BIN)/python -c 'from containers import registry; registry.program()'
 	PYTHONPATH=bench/support:tests/support:tests/environments unshare --net sh -c \
 	  'ip link set lo up && exec $(BIN)/python bench/inference/in_container.py $(or $(MEASURE),$(VENV)) $(CONTAINERS_ARGS)'
 
