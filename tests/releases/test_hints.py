@@ -46,6 +46,8 @@ SHARED = {
     ("control-plane/src", "--in-place"): DEPLOY + RESTART,
     ("crates/scheduler", "--in-place"): DEPLOY + RESTART,
     ("crates/scheduler/src/planner", "--containers"): ["mosec-node-agent"],
+    ("crates/scheduler/src/planner", "--containers-host-network"): ["mosec-node-agent"],
+    ("mosectl/src/commands/explain", "--tokens"): ["mosectl key create"],
     ("mosectl/src/commands/health", "--admin"): DAEMONS,
     ("mosectl/src/commands/manifest.rs", "--timeout"): [SCRIPT],
     ("crates/programs/src/commands/up.rs", "--keys"): DEPLOY,
