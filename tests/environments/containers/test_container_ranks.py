@@ -5,8 +5,10 @@ import json
 from containers.nodes import Nodes
 from containers.runtimes import Docker
 
-# Rank 0 serves the version only after rank 1 has sent it to the leader's port.
-FIRST = "'busybox nc -l -p {leader_port} > /dev/shm/index.html; httpd -f -p 127.0.0.1:{port} -h /dev/shm'"
+# Rank 0 serves the version only after rank 1 has sent it to the leader's port. Without `-e`, the listener would close
+# its side of the connection at once, and rank 1 could then end before it has sent anything.
+RECEIVE = "busybox nc -l -p {leader_port} -e busybox dd of=/dev/shm/index.html"
+FIRST = f"'{RECEIVE}; httpd -f -p 127.0.0.1:{{port}} -h /dev/shm'"
 OTHER = "'until echo rank {rank} | busybox nc {leader} {leader_port}; do busybox sleep 0.1; done; busybox sleep 600'"
 
 
