@@ -26,6 +26,9 @@ pub(crate) struct Entry {
     pub(crate) revision: u64,
     pub(crate) stage: String,
     pub(crate) replica: u32,
+    /// Only for a stage with `nodes`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) rank: Option<u32>,
     /// `stdout`, `stderr`, or `agent` for messages of the agent about the worker.
     pub(crate) stream: &'static str,
     pub(crate) text: String,
@@ -144,6 +147,7 @@ impl LogPositions {
                 revision: worker.revision,
                 stage: worker.stage_name.clone(),
                 replica: worker.replica,
+                rank: line.rank,
                 stream: stream_name(line.stream()),
                 text: line.text.clone(),
                 cut_bytes: line.cut_bytes,
@@ -274,7 +278,7 @@ fn record_to_text(entry: &Entry) -> Option<String> {
     })
 }
 
-/// Names the worker of an entry, such as `read/1@gpu-3 r12`.
+/// Names the worker of an entry, such as `read/1@gpu-3 r12` or `llm/1@gpu-3 r12 rank 1`.
 fn worker_prefix(entry: &Entry) -> String {
     let Entry {
         stage,
@@ -283,7 +287,8 @@ fn worker_prefix(entry: &Entry) -> String {
         revision,
         ..
     } = entry;
-    sanitize(&format!("{stage}/{replica}@{node} r{revision}"))
+    let rank = entry.rank.map_or(String::new(), |rank| format!(" rank {rank}"));
+    sanitize(&format!("{stage}/{replica}@{node} r{revision}{rank}"))
 }
 
 /// Returns the colour of a worker, which is the same for all its lines.
@@ -305,6 +310,7 @@ mod tests {
             stream: stream.into(),
             text: text.into(),
             cut_bytes: 0,
+            rank: None,
         }
     }
 

@@ -10,6 +10,8 @@ pub(crate) struct LogLine {
     pub(crate) text: Box<str>,
     /// Number of bytes that were removed from the end.
     pub(crate) cut_bytes: u32,
+    /// Only for a stage with `nodes`.
+    pub(crate) rank: Option<u32>,
 }
 
 /// Splits bytes into the lines that a terminal would show. If a carriage return restarts a line, as in progress bars, only

@@ -78,6 +78,7 @@ impl WorkerLogs {
     pub(crate) fn open(
         &self,
         replica: LogKey,
+        rank: Option<u32>,
         pipeline: &PipelineName,
         stage: &str,
         node: &NodeId,
@@ -86,8 +87,7 @@ impl WorkerLogs {
         self.0.changes.send_replace(());
         WorkerLog {
             logs: self.clone(),
-            replica,
-            origin: Arc::new(WorkerNames::new(replica, pipeline, stage, node)),
+            origin: Arc::new(WorkerNames::new(replica, rank, pipeline, stage, node)),
         }
     }
 
@@ -101,14 +101,15 @@ impl WorkerLogs {
         self.0.store.lock().bytes()
     }
 
-    fn push(&self, replica: LogKey, stream: OutputStream, text: Box<str>, cut_bytes: u32) {
+    fn push(&self, origin: &WorkerNames, stream: OutputStream, text: Box<str>, cut_bytes: u32) {
         let line = LogLine {
             at_unix_ms: now_unix_ms(),
             stream,
             text,
             cut_bytes,
+            rank: origin.rank,
         };
-        self.0.store.lock().push(replica, line);
+        self.0.store.lock().push(origin.replica, line);
         self.0.changes.send_replace(());
     }
 
@@ -120,7 +121,6 @@ impl WorkerLogs {
 /// The log of one replica. It continues when the worker process restarts.
 pub(crate) struct WorkerLog {
     logs: WorkerLogs,
-    replica: LogKey,
     origin: Arc<WorkerNames>,
 }
 
@@ -128,7 +128,7 @@ impl WorkerLog {
     /// Adds a message of the agent about the worker.
     pub(crate) fn add_message(&self, text: &str) {
         let mut splitter = LineSplitter::new(self.logs.0.store.lock().limits().line_bytes);
-        let mut push = |text, cut_bytes| self.logs.push(self.replica, OutputStream::Agent, text, cut_bytes);
+        let mut push = |text, cut_bytes| self.logs.push(&self.origin, OutputStream::Agent, text, cut_bytes);
         splitter.push(text.as_bytes(), &mut push);
         splitter.finish(&mut push);
     }
@@ -148,38 +148,22 @@ impl WorkerLog {
         };
         if let Some(pipe) = stdout {
             let logs = self.logs.clone();
-            let replica = self.replica;
             let origin = self.origin.clone();
             let pipe = InspectReader::new(pipe, keep_tail());
             tasks.spawn(boxed(async move {
                 let agent_output = &logs.0.stdout;
-                logs.read_pipe(
-                    replica,
-                    &origin,
-                    OutputStream::Stdout,
-                    pipe,
-                    agent_output,
-                    is_isolated,
-                )
-                .await;
+                logs.read_pipe(&origin, OutputStream::Stdout, pipe, agent_output, is_isolated)
+                    .await;
             }));
         }
         if let Some(pipe) = stderr {
             let logs = self.logs.clone();
-            let replica = self.replica;
             let origin = self.origin.clone();
             let pipe = InspectReader::new(pipe, keep_tail());
             tasks.spawn(boxed(async move {
                 let agent_output = &logs.0.stderr;
-                logs.read_pipe(
-                    replica,
-                    &origin,
-                    OutputStream::Stderr,
-                    pipe,
-                    agent_output,
-                    is_isolated,
-                )
-                .await;
+                logs.read_pipe(&origin, OutputStream::Stderr, pipe, agent_output, is_isolated)
+                    .await;
             }));
         }
         LogCapture { tasks, tail }
@@ -188,7 +172,11 @@ impl WorkerLog {
 
 impl Drop for WorkerLog {
     fn drop(&mut self) {
-        self.logs.0.store.lock().close(self.replica, Instant::now());
+        self.logs
+            .0
+            .store
+            .lock()
+            .close(self.origin.replica, Instant::now());
     }
 }
 
@@ -199,7 +187,6 @@ impl WorkerLogs {
     /// isolated process gets a hint, because the agent sees errors of `forward` and of engines only here.
     async fn read_pipe(
         &self,
-        replica: LogKey,
         origin: &WorkerNames,
         stream: OutputStream,
         mut pipe: impl AsyncRead + Unpin,
@@ -224,23 +211,22 @@ impl WorkerLogs {
                 Ok(0) => break,
                 Ok(length) => &buffer[..length],
                 Err(error) => {
-                    tracing::debug!(
-                        stage = %replica.0, replica = %replica.1, %error, "cannot read the output of a worker"
-                    );
+                    let (stage, replica) = origin.replica;
+                    tracing::debug!(%stage, %replica, %error, "cannot read the output of a worker");
                     break;
                 }
             };
             splitter.push(bytes, |text, cut_bytes| {
-                self.push(replica, stream, text, cut_bytes)
+                self.push(origin, stream, text, cut_bytes)
             });
             let mut lines = String::new();
             copied.push(bytes, |text, cut_bytes| copy(&mut lines, text, cut_bytes));
             if let Some(hint) = hint.take_if(|_| isolation::mentions_denial(&lines)) {
-                self.push(replica, OutputStream::Agent, hint.into(), 0);
+                self.push(origin, OutputStream::Agent, hint.into(), 0);
             }
             write_to(agent_output, lines.as_bytes()).await;
         }
-        splitter.finish(|text, cut_bytes| self.push(replica, stream, text, cut_bytes));
+        splitter.finish(|text, cut_bytes| self.push(origin, stream, text, cut_bytes));
         let mut lines = String::new();
         copied.finish(|text, cut_bytes| copy(&mut lines, text, cut_bytes));
         write_to(agent_output, lines.as_bytes()).await;

@@ -13,6 +13,7 @@ fn replica() -> LogKey {
 fn open_log(logs: &WorkerLogs) -> WorkerLog {
     logs.open(
         replica(),
+        None,
         &PipelineName::new("ocr").unwrap(),
         "read",
         &NodeId::new("a").unwrap(),
@@ -87,16 +88,7 @@ async fn lines_of_different_workers_do_not_mix_in_the_output_of_the_agent() {
     let agent_output = tokio::sync::Mutex::new(Vec::new());
     let (mut first, first_pipe) = tokio::io::duplex(READ_BYTES);
     let (mut second, second_pipe) = tokio::io::duplex(READ_BYTES);
-    let read = |pipe| {
-        logs.read_pipe(
-            replica(),
-            &log.origin,
-            OutputStream::Stdout,
-            pipe,
-            &agent_output,
-            false,
-        )
-    };
+    let read = |pipe| logs.read_pipe(&log.origin, OutputStream::Stdout, pipe, &agent_output, false);
     let write = async {
         first.write_all(b"first\nsec").await.unwrap();
         wait_for_output(&agent_output, &["first"]).await;
@@ -118,7 +110,6 @@ async fn the_output_of_the_agent_has_longer_lines_than_the_store() {
     let long = "x".repeat(COPIED_LINE_BYTES);
     let pipe = format!("{long}\n{long}abc\n 10%\r100%");
     logs.read_pipe(
-        replica(),
         &log.origin,
         OutputStream::Stdout,
         pipe.as_bytes(),

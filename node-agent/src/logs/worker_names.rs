@@ -12,6 +12,8 @@ use super::store::LogKey;
 /// Maximum size of a message after escaping. With the names, a line stays below 16 KiB, at which container runtimes split it.
 const MESSAGE_BYTES: usize = 15 * 1024;
 const FIELD_NAMES: [&str; 5] = ["pipeline", "revision", "stage", "replica", "node"];
+/// The field that only the ranks of a stage with `nodes` get. Other workers may use it themselves.
+const RANK_FIELD: &str = "rank";
 
 /// The form of a worker's lines in the output of the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,6 +29,9 @@ pub(super) enum Style {
 /// The names of a worker.
 #[derive(Debug)]
 pub(super) struct WorkerNames {
+    pub(super) replica: LogKey,
+    /// Only for a stage with `nodes`.
+    pub(super) rank: Option<u32>,
     /// Start of a line of text, such as `ocr/read/1@gpu-3 r12 | `.
     prefix: String,
     /// Members of a JSON object, without its braces.
@@ -34,7 +39,13 @@ pub(super) struct WorkerNames {
 }
 
 impl WorkerNames {
-    pub(super) fn new((key, id): LogKey, pipeline: &PipelineName, stage: &str, node: &NodeId) -> Self {
+    pub(super) fn new(
+        (key, id): LogKey,
+        rank: Option<u32>,
+        pipeline: &PipelineName,
+        stage: &str,
+        node: &NodeId,
+    ) -> Self {
         let revision = key.revision;
         let values = [
             pipeline.to_string(),
@@ -44,9 +55,13 @@ impl WorkerNames {
             node.to_string(),
         ];
         let member = |(name, value)| format!("\"{name}\":{}", Value::String(value));
-        let members: Vec<_> = FIELD_NAMES.into_iter().zip(values).map(member).collect();
+        let rank_field = rank.map(|rank| (RANK_FIELD, rank.to_string()));
+        let members = Vec::from_iter(FIELD_NAMES.into_iter().zip(values).chain(rank_field).map(member));
+        let rank_label = rank.map_or(String::new(), |rank| format!(" rank {rank}"));
         Self {
-            prefix: format!("{pipeline}/{stage}/{id}@{node} r{revision} | "),
+            replica: (key, id),
+            rank,
+            prefix: format!("{pipeline}/{stage}/{id}@{node} r{revision}{rank_label} | "),
             members: members.join(","),
         }
     }
@@ -82,7 +97,8 @@ impl WorkerNames {
             rest = rest.trim_ascii_start().strip_prefix(':')?;
             if key == "fields" {
                 let fields: BTreeMap<String, IgnoredAny> = next_value(&mut rest)?;
-                if end_of_fields.is_some() || FIELD_NAMES.iter().any(|&name| fields.contains_key(name)) {
+                let mut names = FIELD_NAMES.into_iter().chain(self.rank.map(|_| RANK_FIELD));
+                if end_of_fields.is_some() || names.any(|name| fields.contains_key(name)) {
                     return None;
                 }
                 let separator = if fields.is_empty() { "" } else { "," };
@@ -162,10 +178,14 @@ mod tests {
     const RECORD: &str = r#"{"timestamp": "T ", "level": "ERROR", "fields": {"message": "failed", "exc_info": "Traceback\n  x"}, "target": "user::a.py:f"}"#;
 
     fn output(style: Style, line: &str) -> String {
+        output_of_rank(None, style, line)
+    }
+
+    fn output_of_rank(rank: Option<u32>, style: Style, line: &str) -> String {
         let replica = (crate::tests::key(12, 0), ReplicaId(1));
         let (pipeline, node) = (PipelineName::new("ocr").unwrap(), NodeId::new("gpu-3").unwrap());
         let mut out = String::new();
-        WorkerNames::new(replica, &pipeline, "read", &node).write(
+        WorkerNames::new(replica, rank, &pipeline, "read", &node).write(
             &mut out,
             style,
             OutputStream::Stderr,
@@ -221,6 +241,17 @@ mod tests {
                 assert_eq!(output(style, line), format!("ocr/read/1@gpu-3 r12 | {line}\n"));
             }
         }
+    }
+
+    #[test]
+    fn only_a_rank_gets_the_field_rank_and_cannot_set_it() {
+        let own = r#"{"fields":{"rank":7}}"#;
+        let expected = format!(r#"{{"fields":{{"rank":7,{NAMES}}}}}"#);
+        assert_eq!(output(Style::Mixed, own), expected + "\n");
+        let expected = format!("ocr/read/1@gpu-3 r12 rank 2 | {own}\n");
+        assert_eq!(output_of_rank(Some(2), Style::Mixed, own), expected);
+        let expected = format!(r#"{{"fields":{{{NAMES},"rank":"2"}}}}"#);
+        assert_eq!(output_of_rank(Some(2), Style::Mixed, "{}"), expected + "\n");
     }
 
     #[test]

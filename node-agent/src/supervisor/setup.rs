@@ -27,15 +27,17 @@ impl Replica {
         let stage = deployment.spec.stage(key.stage)?.clone();
         let declared = Some(stage.needs.memory).filter(|&bytes| bytes > 0);
         let placement = deployment.placement(key.stage, id, &config.node);
+        let rank = placement.and_then(|at| at.rank);
+        let number = rank.map(|rank| rank.number);
         Some(Self {
             id,
             pool: agent.ensure_pool(spec, key)?,
             log: agent
                 .logs
                 .as_ref()
-                .map(|logs| Arc::new(logs.open((key, id), &spec.name, &stage.name, &config.node))),
+                .map(|logs| Arc::new(logs.open((key, id), number, &spec.name, &stage.name, &config.node))),
             gpus: placement.map(|at| at.gpus.clone()).unwrap_or_default(),
-            rank: placement.and_then(|at| at.rank),
+            rank,
             // The limit includes the arena, because the kernel counts each of its pages for the process that first writes to it.
             memory_limit: declared.map(|bytes| {
                 let large = if spec.has_large_payloads() {

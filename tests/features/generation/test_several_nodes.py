@@ -1,9 +1,7 @@
 """A replica with `nodes` is placed, started, restarted and stopped as one."""
 
 import json
-import os
 import random
-import signal
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +10,7 @@ from typing import Any
 
 import psutil
 import pytest
-from kit import Cluster, Load, fetch_text, is_running
+from kit import Cluster, Load, fetch, fetch_text, is_running
 
 SOURCE = Path(__file__).with_name("ranks")
 COMMAND = f"{sys.executable} engine.py {{rank}} {{leader}} {{leader_port}}"
@@ -74,9 +72,13 @@ def hosts() -> Iterator[Hosts]:
         yield hosts
 
 
-def kill_engine(rank: Any) -> None:
+def find_engine(rank: Any) -> psutil.Process:
     (engine,) = (it for it in psutil.Process(rank["pid"]).children() if "engine.py" in it.cmdline())
-    os.kill(engine.pid, signal.SIGKILL)
+    return engine
+
+
+def kill_engine(rank: Any) -> None:
+    find_engine(rank).kill()
 
 
 def pids(ranks: list[Any]) -> frozenset[object]:
@@ -133,8 +135,10 @@ def test_rank_0_ends_without_a_request_if_another_rank_does(hosts: Hosts) -> Non
     assert [stage["ready"] for stage in hosts.status()["pipelines"][0]["stages"]] == [1]
     for command in (["status"], ["describe", "sum"], ["describe", "node", after[2]["node"]]):
         assert "1 rank 2" in hosts.mosectl(*command), command
-    lines = {(line["node"], line["text"]) for line in hosts.json("logs", "sum")}
-    assert {(it["node"], f"rank {it['rank']} starts") for it in after} <= lines
+    lines = {(line["node"], line["rank"], line["text"]) for line in hosts.json("logs", "sum")}
+    assert {(it["node"], it["rank"], f"rank {it['rank']} starts") for it in after} <= lines
+    assert " rank 2 | rank 2 starts" in hosts.mosectl("logs", "sum")
+    assert [line["rank"] for line in hosts.daemons[after[2]["node"]].log_fields("rank 2 starts")] == ["2", "2"]
 
 
 def test_requests_use_another_replica_if_rank_0_has_exited_first_and_restarts_slowly(hosts: Hosts) -> None:
@@ -226,6 +230,31 @@ def test_rank_0_steps_aside_while_the_host_of_another_rank_is_frozen(hosts: Host
     for rank in before[2:]:
         hosts.kill(rank["node"])
     assert hosts.add(0) == 11
+
+
+@pytest.mark.long
+def test_a_replica_with_a_hung_rank_is_named_and_restarts(hosts: Hosts) -> None:
+    hosts.start_hosts(4)
+    hosts.deploy(hosts.manifest(replicas=2, timeout="1s"))
+    before = hosts.wait_for_ranks(4)
+    find_engine(before[1]).suspend()
+    with Load(*[lambda: fetch(f"{hosts.url}/sum/v1/completions", b"0").status in (200, 408)] * 3, pause=0.02):
+        hosts.wait_until(lambda: hosts.ranks()[0]["failing"], "the replica to be named", timeout=120)
+        hosts.wait_until(lambda: not is_running(before[1]["pid"]), "the end of the hung rank", timeout=120)
+    after = hosts.wait_for_ranks(4, without=pids(before[:2]))
+    assert pids(after[2:]) == pids(before[2:])
+
+
+def test_a_failed_start_has_the_errors_of_two_ranks(hosts: Hosts) -> None:
+    hosts.start_hosts(2)
+    # Rank 0 fails in the first start, and rank 1 in all others.
+    wait = "until [ -e $STATE/twice ]; do sleep 0.1; done"
+    first = f'sh -c "mkdir $STATE/once || exec sleep 600; {wait}; echo first error >&2; exit 1" {{port}} {{leader}}'
+    other = 'sh -c "mkdir $STATE/twice && exec sleep 600; echo second error >&2; exit 1"'
+    manifest = hosts.manifest(engine=first, other_nodes=other)
+    error = hosts.run_mosectl("deploy", hosts.write(manifest), status=1).stderr
+    assert "last error of stage llm replica 1 rank 0 on node agent-1" in error
+    assert "first error" in error and "second error" in error
 
 
 def test_ranks_that_cannot_meet_fail_with_their_nodes_and_port(hosts: Hosts) -> None:

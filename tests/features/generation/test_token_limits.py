@@ -161,4 +161,6 @@ def test_jobs_are_charged_and_wait_without_delaying_those_of_other_keys(script: 
     later = [submit(script, key, 1200) for key in ("quick", "quick", "quick", "other")]
     wait_until(lambda: all(status() == "succeeded" for status in later), "the jobs of other keys")
     assert [status() for status in waiting] == ["queued"] * 8
+    hints = script.log_fields("jobs stay queued, because their API key has used its tokens")
+    assert any("the key small " in line["hint"] for line in hints)
     assert read_metric(script.url, "mosec_gateway_tokens_total") > 4 * 1200

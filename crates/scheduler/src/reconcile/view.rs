@@ -20,6 +20,8 @@ use crate::state::{Model, Rollout};
 const MAX_LISTED_REPLICAS: usize = 8;
 /// Bytes reserved in a reason for the text around a worker's error.
 const REASON_MARGIN_BYTES: usize = 1024;
+/// Maximum size of each error in a reason that has two.
+const MAX_SHARED_ERROR_BYTES: usize = MAX_ERROR_BYTES / 2 - REASON_MARGIN_BYTES;
 
 /// A revision and the reports of its nodes.
 #[derive(Clone, Copy)]
@@ -264,12 +266,28 @@ impl<'a> RevisionView<'a> {
                 .last_error
                 .as_deref()
                 .unwrap_or("the node reported no error");
-            Some(format!(
-                "{} failed to start {starts} times{other_failure}: {}",
-                self.describe(placement),
-                printable_end(error)
-            ))
+            let failure = format!(
+                "{} failed to start {starts} times{other_failure}",
+                self.describe(placement)
+            );
+            let error = printable_end(error);
+            Some(match self.error_of_other_rank(placement) {
+                None => format!("{failure}: {error}"),
+                Some((other, other_error)) => format!(
+                    "{failure}: {}\nlast error of {}: {}",
+                    last_bytes(&error, MAX_SHARED_ERROR_BYTES),
+                    self.describe(other),
+                    last_bytes(&printable_end(other_error), MAX_SHARED_ERROR_BYTES)
+                ),
+            })
         })
+    }
+
+    /// Returns another rank of the same replica that has an error. The first rank to fail may only have noticed it.
+    fn error_of_other_rank(&self, own: &'a Placement) -> Option<(&'a Placement, &'a str)> {
+        own.group_in(&self.deployment.placements)
+            .filter(|&at| at != own)
+            .find_map(|at| Some((at, self.worker(at)?.last_error.as_deref()?)))
     }
 
     /// Returns the reason for a missed time limit. The text starts with `reason`, which states the limit, and

@@ -227,6 +227,18 @@ impl QueueRunner {
         }
     }
 
+    fn wait_for_tokens(&mut self, owner: &str) {
+        self.owners_without_tokens.insert(owner.to_owned());
+        let shared = &self.common.shared;
+        if let Ok(key) = shared.keys.find_stored(owner, Some(&self.queue.pipeline))
+            && let Some(route) = self.queue.route(&shared.router.routes.load())
+        {
+            let hint = format!("wait, or give the key {} a higher limit in tokens", key.name());
+            let problem = "jobs stay queued, because their API key has used its tokens";
+            shared.failure_log.write_hint(problem, &route.path, &hint);
+        }
+    }
+
     fn forget_owners_with_tokens(&mut self) {
         let keys = &self.common.shared.keys;
         self.owners_without_tokens.retain(|owner| {
@@ -336,7 +348,7 @@ impl QueueRunner {
             self.paused_until = Instant::now() + RETRY_PAUSE;
         }
         if let End::LacksTokens = end {
-            self.owners_without_tokens.insert(job.claim.owner.clone());
+            self.wait_for_tokens(&job.claim.owner);
         }
         let record = self.judge(&job, &end);
         let claim = job.claim;

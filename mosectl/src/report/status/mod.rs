@@ -40,6 +40,8 @@ use super::images::ImageReport;
 
 /// State of a replica that its node has not reported yet, although the node is up.
 const PLACED: &str = "placed";
+/// The state of a replica whose node is not up.
+const UNKNOWN: &str = "unknown";
 
 /// State of the whole cluster.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -320,6 +322,10 @@ impl ReplicaReport {
     /// replica.
     pub(crate) fn is_unreported(&self) -> bool {
         self.state == PLACED
+    }
+
+    pub(crate) fn is_on_silent_node(&self) -> bool {
+        self.state == UNKNOWN
     }
 }
 
@@ -810,7 +816,7 @@ fn replica_report(deployment: &Deployment, placement: &Placement, nodes: &[Repor
     });
     let is_up = node.is_some_and(|node| node.report.health == NodeHealth::Up.name());
     let state = match worker {
-        _ if !is_up => "unknown",
+        _ if !is_up => UNKNOWN,
         Some(worker) => worker.state.name(),
         None => PLACED,
     };

@@ -283,11 +283,16 @@ fn append_details(text: &mut String, revision: &RevisionReport) {
     let stages = revision.stages.iter().filter(|_| !revision.awaits_start());
     for stage in stages.filter(|stage| revision.weight > 0 && stage.ready == 0 && !is_unreported(&stage.name))
     {
-        let _ = writeln!(
-            text,
-            "\n{name} revision {number}: stage {} has no ready worker, so its requests fail with 503",
-            stage.name
-        );
+        // Such a node may only lack the control plane, and then keeps serving.
+        let mut replicas = revision.replicas.iter();
+        let problem = match replicas.find(|it| it.stage == stage.name && it.is_on_silent_node()) {
+            Some(replica) => format!(
+                "may be unable to serve, because node {} does not report",
+                replica.node
+            ),
+            None => "has no ready worker, so its requests fail with 503".to_owned(),
+        };
+        let _ = writeln!(text, "\n{name} revision {number}: stage {} {problem}", stage.name);
     }
     if let Some(reason) = &revision.reason {
         let _ = writeln!(text, "\n{name} revision {number} failed:\n{}", indent(reason));

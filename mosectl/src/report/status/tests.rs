@@ -382,6 +382,19 @@ fn a_stage_without_a_ready_worker_is_reported() {
 }
 
 #[test]
+fn requests_are_not_said_to_fail_if_a_node_is_only_silent() {
+    let mut response = response();
+    response.nodes = vec![node("a", NodeHealth::Suspect, &[])];
+    response.deployments = vec![deployment("ocr", 9, Phase::Serving, vec![placement(0, 1, "a")])];
+    let text = table::render(&Report::try_from(response).unwrap());
+    assert!(
+        text.contains("stage decode may be unable to serve, because node a does not report"),
+        "{text}"
+    );
+    assert!(text.contains("stage find has no ready worker"), "{text}");
+}
+
+#[test]
 fn an_empty_cluster_has_a_status() {
     let report = Report::try_from(proto::StatusResponse {
         cluster_id: "new".into(),

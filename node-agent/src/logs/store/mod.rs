@@ -308,6 +308,7 @@ impl LogReader {
                     stream: line.stream.into(),
                     text: line.text.to_string(),
                     cut_bytes: line.cut_bytes,
+                    rank: line.rank,
                 });
             }
             let new_position = first + (unselected + lines.len()) as u64;

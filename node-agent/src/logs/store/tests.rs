@@ -11,6 +11,7 @@ fn replica(revision: u64, id: u32) -> LogKey {
 
 fn line(text: &str, at_unix_ms: u64) -> LogLine {
     LogLine {
+        rank: None,
         at_unix_ms,
         stream: OutputStream::Stdout,
         text: text.into(),

@@ -173,6 +173,8 @@ export interface LogEntry {
   revision: number;
   stage: string;
   replica: number;
+  /** Only for a stage with `nodes`. */
+  rank?: number;
   stream: string;
   cut_bytes: number;
   lost: number;

@@ -99,6 +99,7 @@ const Row = memo(function Row({ line }: { line: Line }) {
       <time title={line.at}>{clock(line.at)}</time>
       <span className="clip" title={`${line.stage} of ${line.pipeline}, revision ${line.revision}, on ${line.node}`}>
         {line.stage} {line.replica}
+        {line.rank !== undefined && ` rank ${line.rank}`}
       </span>
       <pre title={source}>
         {line.lost > 0 && <Badge tone="warn">{plural(line.lost, "earlier line")} lost</Badge>}
