@@ -19,10 +19,8 @@ class Usage(NamedTuple):
     disk_mib: float
 
 
-#: The growth that caches, pools of threads and connections, and the allocator can cause without a leak.
-TOLERANCE = Usage(memory_mib=8, descriptors=8, threads=8, series=60, disk_mib=8)
-#: The buffers of a member's log fill over thousands of entries. control-plane/tests/scale/ageing.rs checks their limit.
-MEMBER_TOLERANCE = TOLERANCE._replace(memory_mib=32)
+#: The growth that pools of threads and connections, and the allocator can cause without a leak.
+TOLERANCE = Usage(memory_mib=2, descriptors=8, threads=8, series=60, disk_mib=8)
 
 
 def measure(pid: int, admin: str, data: Path) -> Usage:
@@ -54,7 +52,7 @@ def quarters(samples: Sequence[Usage]) -> list[Usage]:
     return [median(samples[len(samples) * number // 4 : len(samples) * (number + 1) // 4]) for number in range(4)]
 
 
-def growing(early: Usage, late: Usage, tolerances: Usage) -> list[str]:
+def growing(early: Usage, late: Usage) -> list[str]:
     """Returns the names of the resources that have grown."""
-    rows = zip(Usage._fields, early, late, tolerances, strict=True)
+    rows = zip(Usage._fields, early, late, TOLERANCE, strict=True)
     return [name for name, before, after, tolerance in rows if after > before + tolerance]

@@ -1,6 +1,7 @@
 """Uses all features of a cluster while processes are killed, and checks that no daemon grows.
 
-`MOSEC_SOAK_SECONDS` sets the duration. The first member, agent and gateway keep running, so that their leaks add up.
+`MOSEC_SOAK_SECONDS` sets the duration after the warm-up. The first member, agent and gateway keep running, so that their
+leaks add up.
 """
 
 import collections
@@ -14,17 +15,21 @@ import sys
 import time
 import uuid
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPException
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from daemon_usage import MEMBER_TOLERANCE, TOLERANCE, Usage, growing, measure, quarters
+from daemon_usage import Usage, growing, measure, quarters
 from kit import Cluster, Load, call, fetch, fetch_text, wait_until
 
 SECONDS = int(os.environ.get("MOSEC_SOAK_SECONDS", "3600"))
-# The first steps load libraries and fill caches, so each is done twice before the measurements begin.
-WARM_UP_ROUNDS = 2
+# The warm-up fills the buffers that have a limit, so that any later growth is a leak. The log of a member takes longest,
+# because it is largest just before the second snapshot.
+WARM_UP_ENTRIES = 4200
+# A link keeps some state for each of up to 4,096 tunnels.
+WARM_UP_STREAMS = 4200
 MIN_ROUNDS = 12
 # Share of the requests of each feature that must succeed. A kill ends the streams and sessions of its process.
 MIN_SUCCESS = 0.95
@@ -136,6 +141,19 @@ class Soak(Cluster):
             "start from zero": lambda: self.wait_until(self.use_key, "a response", ignore=(AssertionError,)),
         }
 
+    def fill_links(self) -> None:
+        """Uses all buffers of the links that last, because a page counts as memory only after its first use."""
+        data = "x" * 500_000
+        with ThreadPoolExecutor(16) as threads:
+            list(threads.map(lambda _: fetch_text(f"{self.url}/count", b"1"), range(WARM_UP_STREAMS)))
+            assert all(threads.map(lambda _: call(f"{self.url}/call", data) == data, range(200)))
+
+    def run_round(self, number: int, pause: Callable[[], object] = lambda: None) -> None:
+        for name, step in self.steps(number).items():
+            self.history.append(name)
+            step()
+            pause()
+
     def use_key(self) -> bool:
         return fetch_text(f"{self.url}/rare", b"1", {"x-api-key": self.key}) == "1"
 
@@ -209,25 +227,24 @@ def test_no_daemon_grows():
         cluster.set_up()
         samples: dict[str, list[Usage]] = collections.defaultdict(list)
         clients = map(cluster.client, [batches, calls, streams, sessions, jobs, refusals])
+        cluster.fill_links()
         with Load(*clients, pause=0.2) as load:
-            rounds, end = 0, float("inf")
-            while time.monotonic() < end or rounds < WARM_UP_ROUNDS + MIN_ROUNDS:
-                for name, step in cluster.steps(rounds).items():
-                    cluster.history.append(name)
-                    step()
-                    load.wait_for_responses(5)
-                for name in cluster.daemons if rounds >= WARM_UP_ROUNDS else ():
+            numbers = itertools.count()
+            while cluster.status()["version"] < WARM_UP_ENTRIES:
+                cluster.run_round(next(numbers))
+            rounds, end = 0, time.monotonic() + SECONDS
+            while time.monotonic() < end or rounds < MIN_ROUNDS:
+                cluster.run_round(next(numbers), lambda: load.wait_for_responses(5))
+                for name in cluster.daemons:
                     samples[name].append(cluster.measure(name))
                 rounds += 1
-                if rounds == WARM_UP_ROUNDS:
-                    end = time.monotonic() + SECONDS
     print(f"\n{rounds} rounds with two kills each. Medians of the four quarters of the run:\n")
     print("| daemon |", " | ".join(Usage._fields), "|")
     grown = {}
     for name in sorted(samples):
         medians = quarters(samples[name])
         print(f"| {name} |", " | ".join(", ".join(f"{v:.4g}" for v in row) for row in zip(*medians, strict=True)), "|")
-        grown[name] = growing(medians[1], medians[3], MEMBER_TOLERANCE if name.startswith("member") else TOLERANCE)
+        grown[name] = growing(medians[1], medians[3])
     for feature, counts in cluster.results.items():
         print(f"{feature}: {counts['succeeded']} succeeded, {counts['failed']} failed")
     print(*cluster.failures, sep="\n")
