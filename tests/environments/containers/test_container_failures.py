@@ -111,9 +111,23 @@ def test_a_start_does_not_wait_for_a_lost_health_check(cluster: Nodes, registry:
     assert cluster.version("app") == "one"
 
 
-def test_a_kill_for_memory_is_reported(cluster: Nodes, registry: Registry) -> None:
-    error = cluster.refusal("app", registry.push("hungry:1", "one"), env={"EXHAUST_MEMORY": "1"}, memory="32MiB")
-    assert "out of memory" in error, error
+def test_a_kill_for_memory_is_reported(cluster: Nodes, docker: Docker, registry: Registry) -> None:
+    """Docker misses such a kill if it comes right after the start, and sometimes if it handles the exit first."""
+    cluster.serve("app", registry.push("hungry:1", "one"), memory="32MiB")
+
+    def exhaust_memory() -> str:
+        (before,) = cluster.replicas("app")
+        docker.command("kill", "--signal=USR1", *docker.ids())
+
+        def find_restarted() -> list[dict]:
+            return [it for it in cluster.replicas("app") if it["state"] == "ready" and it["pid"] != before["pid"]]
+
+        error = cluster.wait_until(find_restarted, "a restart")[0]["last_error"]
+        assert "`memory` is 32.0 MiB" in error
+        cluster.wait_for_containers(1)
+        return error
+
+    cluster.wait_until(lambda: "out of memory" in exhaust_memory(), "Docker to name the reason")
 
 
 @pytest.mark.long
