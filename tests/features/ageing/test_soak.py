@@ -1,7 +1,7 @@
 """Uses all features of a cluster while processes are killed, and checks that no daemon grows.
 
-`MOSEC_SOAK_SECONDS` sets the duration after the warm-up. The first member, agent and gateway keep running, so that their
-leaks add up.
+`MOSEC_SOAK_SECONDS` sets the duration after the warm-up. The first member, agent and gateway keep running, so that
+their leaks add up.
 """
 
 import collections
@@ -25,9 +25,11 @@ from daemon_usage import Usage, growing, measure, quarters
 from kit import Cluster, Load, call, fetch, fetch_text, wait_until
 
 SECONDS = int(os.environ.get("MOSEC_SOAK_SECONDS", "3600"))
-# The warm-up fills the buffers that have a limit, so that any later growth is a leak. The log of a member takes longest,
-# because it is largest just before the second snapshot.
+# The warm-up fills the buffers that have a limit, so that any later growth is a leak. The log of a member is largest
+# just before its second snapshot.
 WARM_UP_ENTRIES = 4200
+# Quick commands write the first of these entries. The others replace the 1,024 changes that a member keeps.
+QUICK_ENTRIES = 3000
 # A link keeps some state for each of up to 4,096 tunnels.
 WARM_UP_STREAMS = 4200
 MIN_ROUNDS = 12
@@ -148,6 +150,14 @@ class Soak(Cluster):
             list(threads.map(lambda _: fetch_text(f"{self.url}/count", b"1"), range(WARM_UP_STREAMS)))
             assert all(threads.map(lambda _: call(f"{self.url}/call", data) == data, range(200)))
 
+    def fill_log(self) -> None:
+        def replace_key(number: int) -> None:
+            self.mosectl("key", "create", f"--name=quick-{number}")
+            self.mosectl("key", "delete", f"quick-{number}")
+
+        with ThreadPoolExecutor(4) as threads:
+            list(threads.map(replace_key, range(QUICK_ENTRIES // 2)))
+
     def run_round(self, number: int, pause: Callable[[], object] = lambda: None) -> None:
         for name, step in self.steps(number).items():
             self.history.append(name)
@@ -228,6 +238,7 @@ def test_no_daemon_grows():
         samples: dict[str, list[Usage]] = collections.defaultdict(list)
         clients = map(cluster.client, [batches, calls, streams, sessions, jobs, refusals])
         cluster.fill_links()
+        cluster.fill_log()
         with Load(*clients, pause=0.2) as load:
             numbers = itertools.count()
             while cluster.status()["version"] < WARM_UP_ENTRIES:
