@@ -230,7 +230,11 @@ async fn a_node_keeps_its_lease_when_the_leader_changes() {
     let client = cluster.client(&[1, 2, 3]);
     let agent = Agent::start(&client, "a", 1);
     let mut watch = Watch::new(&client);
-    let registered = watch.wait_for_node("a", |node| node.health == Up).await;
+    watch.wait_for_node("a", |node| node.health == Up).await;
+    // A new cluster logs its format and then its history, which would also change the version.
+    let registered = watch
+        .wait_for_topology("a history", |topology| topology.history.is_some())
+        .await;
     let leader = cluster.leader().await;
     cluster.stop(leader).await;
     // The new leader has no `last_contact_ms` for the node until it receives a heartbeat.
