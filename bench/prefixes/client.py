@@ -5,6 +5,7 @@ import json
 import random
 import time
 from dataclasses import dataclass, field
+from statistics import fmean
 
 import aiohttp
 from workloads import Workload
@@ -21,6 +22,10 @@ class Result:
     @property
     def cached_percent(self) -> float:
         return 100 * self.cached_tokens / self.input_tokens
+
+    @property
+    def first_token_ms(self) -> float:
+        return 1000 * fmean(self.first_token_seconds)
 
 
 async def converse(urls: list[str], workload: Workload, seed: int) -> Result:

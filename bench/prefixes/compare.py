@@ -2,18 +2,20 @@
 
 The workload `llama` has two real `llama-server` processes. All others have four engines that simulate a cache.
 Exits with 1 if, with simulated engines, the median share is more than 5 points behind `smg` with one gateway, or not
-ahead of it with two, or if `llama-server` has less than 80 % of the tokens in its cache.
+ahead of it with two. It also does so if `llama-server` has less than 80 % of the tokens in its cache, or if its first
+token comes no sooner than with round robin.
 """
 
 import argparse
 import asyncio
+import math
 import shlex
 import sys
 import tempfile
 from collections import defaultdict
 from contextlib import AbstractContextManager
 from pathlib import Path
-from statistics import fmean, median
+from statistics import median
 
 import routers
 from client import MODEL, Result, converse
@@ -48,7 +50,7 @@ def main() -> int:
             results = measure(options, workload, Path(directory))
             for router, rounds in results.items():
                 cached = spread((result.cached_percent for result in rounds), ".1f")
-                first_token = spread(1000 * fmean(result.first_token_seconds) for result in rounds)
+                first_token = spread(result.first_token_ms for result in rounds)
                 rows.append([workload, router, cached, first_token])
             misses += [f"{workload}: {miss}" for miss in find_misses(workload, results)]
     print(table(["Workload", "Router", "Cached input tokens, %", "Mean time to the first token, ms"], rows, labels=2))
@@ -80,7 +82,7 @@ def measure(options: argparse.Namespace, name: str, directory: Path) -> dict[str
         for router in options.routers:
             with start(router, options.venv.resolve(), engines) as urls:
                 result = asyncio.run(converse(urls, workload, seed))
-            log(f"{name}, {router}: {result.cached_percent:.1f} %, {1000 * fmean(result.first_token_seconds):.0f} ms")
+            log(f"{name}, {router}: {result.cached_percent:.1f} %, {result.first_token_ms:.0f} ms")
             results[router].append(result)
     return results
 
@@ -103,9 +105,14 @@ def start(router: str, venv: Path, engines: Engines) -> AbstractContextManager[l
 def find_misses(workload: str, results: dict[str, list[Result]]) -> list[str]:
     """Checks the aims for which the routers have been measured."""
     cached = {router: median(result.cached_percent for result in rounds) for router, rounds in results.items()}
-    if workload == "llama":
-        return [f"less than {MIN_LLAMA_PERCENT} %"] if cached.get("prefix", 100) < MIN_LLAMA_PERCENT else []
     misses = []
+    if workload == "llama":
+        if cached.get("prefix", 100) < MIN_LLAMA_PERCENT:
+            misses.append(f"less than {MIN_LLAMA_PERCENT} %")
+        times = {router: median(result.first_token_ms for result in rounds) for router, rounds in results.items()}
+        if times.get("prefix", 0) >= times.get("round robin", math.inf):
+            misses.append("the first token comes no sooner than with round robin")
+        return misses
     if cached.get("prefix", 100) < cached.get("smg", 0) - MAX_POINTS_BEHIND:
         misses.append(f"more than {MAX_POINTS_BEHIND} points behind smg")
     if cached.get("prefix, two gateways", 100) <= cached.get("smg, two gateways", 0):
