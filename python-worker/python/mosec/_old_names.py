@@ -40,7 +40,11 @@ _NAMES = {
         "_responses.complete:to_response",
         "_responses.encoder:ResponseEncoder",
     ],
-    "mosec._independent.connection": ["_responses.encoder:ResponseEncoder", "wants_single=_requests.typed:is_single"],
+    "mosec._independent.connection": [
+        "_independent.listener:serve_requests",
+        "_responses.encoder:ResponseEncoder",
+        "wants_single=_requests.typed:is_single",
+    ],
     "mosec._independent.independent": ["_batching.forward:Forward", "runner"],
     "mosec._independent.steps": ["_responses.complete:to_response"],
     "mosec._modes.dry_run": [

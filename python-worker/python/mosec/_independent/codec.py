@@ -14,7 +14,7 @@ class Codec(Protocol):
     """The part of a `ConcurrentLoop` that depends on the format of requests and responses."""
 
     @property
-    def create_exchange(self) -> Callable[[RequestState, Input, Worker, asyncio.StreamWriter], Exchange]:
+    def create_exchange(self) -> Callable[[RequestState, Input, Worker, asyncio.Transport], Exchange]:
         """Creates the exchange of a request, which decodes it and encodes its response."""
 
     @property

@@ -20,7 +20,8 @@ from typing import Any
 from mosec import _old_names, _traces
 from mosec._batching.forward import CLEAN_UP_SECONDS
 from mosec._independent.codec import Codec, PlainCodec
-from mosec._independent.connection import Exchange, replace_process, serve_requests
+from mosec._independent.connection import Exchange, replace_process
+from mosec._independent.listener import serve_requests
 from mosec._independent.loop_time import LoopTime
 from mosec._independent.time_limit import TimeLimit
 from mosec._modes import debug

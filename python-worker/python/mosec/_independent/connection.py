@@ -1,40 +1,25 @@
-"""Reads requests that the gateway sends over connections of their own, and writes the responses."""
+"""Decodes a request that has a connection of its own, and writes its response."""
 
 import asyncio
-import contextlib
-import os
-import socket
-import struct
-import sys
 import threading
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NoReturn
 from urllib.parse import quote
 
-from mosec import _facts, _old_names
-from mosec._batching.forward import CLEAN_UP_SECONDS
-from mosec._native import IS_PORTABLE, Channel
+from mosec import _old_names
+from mosec._native import Channel
 from mosec._process import gpu_errors
-from mosec._process.threads import start_native_thread
 from mosec._requests import typed
 from mosec._responses import failure
-from mosec._responses.call_encoder import PROGRESS_HEADER, SHARED_ERROR
+from mosec._responses.call_encoder import SHARED_ERROR
 from mosec._responses.complete import unpack
 from mosec._responses.encoder import ResponseEncoder
 from mosec._responses.reply_encoder import create_encoder
 from mosec.context import Context, RequestState
 from mosec.errors import HTTP_STATUS, INFERENCE, INFERENCE_TEXT, RESPONSE, CallError
-from mosec.worker import EGRESS, INGRESS, Worker, decode_without_body, header_names, worker_label
+from mosec.worker import Worker, decode_without_body, header_names, worker_label
 
-# Start of a connection: the flags and the length of the payload that follows.
-_INPUT_HEADER = struct.Struct("<IQ")
-# `ITEM_KEY_NAME` of crates/shm-ring/src/descriptor.rs.
-_TRUSTED_KEY_NAME = 32
-# The process id, the user and the group of the other end of a socket.
-_CREDENTIALS = struct.Struct("iII")
-# Maximum size of the head of a request. Gateways accept 64 KiB from clients, and add some headers.
-_MAX_HEAD_BYTES = 128 * 1024
 # Maximum number of unread bytes before a worker waits for the client.
 MAX_UNREAD_BYTES = 1024 * 1024
 # Time without data after which a stream of events gets a comment. The first one comes later, because an error has a
@@ -68,14 +53,14 @@ class Input:
         return worker.deserialize(payload) if self.is_from_client else worker.deserialize_ipc(payload)
 
 
-class Exchange:
+class Exchange(asyncio.Protocol):
     """A request, and the connection for its response.
 
     The main thread calls `decode`, `add`, `end` and `fail`, because they run user code. The event loop of the
     connection calls the other methods. If it has its own thread, the main thread waits during `flush`.
     """
 
-    def __init__(self, state: RequestState, body: Input, worker: Worker, writer: asyncio.StreamWriter) -> None:
+    def __init__(self, state: RequestState, body: Input, worker: Worker, transport: asyncio.Transport) -> None:
         self.state = state
         self.context = Context(state, header_names(type(worker)))
         self.encoder = body.create_encoder(worker)
@@ -89,7 +74,9 @@ class Exchange:
         self._lock = threading.Lock()
         self._body = body
         self._worker = worker
-        self._writer = writer
+        self._transport = transport
+        # Exists while the client has too much unread data.
+        self._drained: asyncio.Event | None = None
         self._loop = asyncio.get_running_loop()
         self._keep_alive_at = self._loop.time() + _FIRST_KEEP_ALIVE_SECONDS
         self._timer = self._loop.call_later(_KEEP_ALIVE_SECONDS, self._keep_alive)
@@ -164,30 +151,48 @@ class Exchange:
     def flush(self) -> None:
         """Sends the encoded data. Closes the connection if the response has ended."""
         output, self._output = self._output, b""
-        if output and not self._writer.is_closing():
+        if output and not self._transport.is_closing():
             self._keep_alive_at = self._loop.time() + _KEEP_ALIVE_SECONDS
-            self._writer.write(output)
+            self._transport.write(output)
         if self.encoder.has_ended:
             self.close()
 
     @property
     def is_full(self) -> bool:
         """Whether the client has too much unread data."""
-        return self._writer.transport.get_write_buffer_size() > MAX_UNREAD_BYTES
+        return self._transport.get_write_buffer_size() > MAX_UNREAD_BYTES
 
     async def drain(self) -> None:
         """Waits until the client has read enough or has disconnected."""
-        try:
-            await self._writer.drain()
-        except ConnectionError:
-            self.close()
+        if self._drained is not None:
+            await self._drained.wait()
 
     def close(self) -> None:
         """Closes the connection after the flushed data. If the response is not complete, the client gets an error."""
+        if self.closed.is_set():
+            return
         self.state.is_cancelled = True
         self._timer.cancel()
-        self._writer.close()
+        self._transport.close()
         self.closed.set()
+
+    def data_received(self, data: bytes) -> None:
+        self.close()  # the gateway sends nothing after the request
+
+    def eof_received(self) -> None:
+        self.close()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.close()
+        self.resume_writing()
+
+    def pause_writing(self) -> None:
+        self._drained = asyncio.Event()
+
+    def resume_writing(self) -> None:
+        if self._drained is not None:
+            self._drained.set()
+            self._drained = None
 
     def _keep_alive(self) -> None:
         """Keeps the connection of a stream of events open while the worker sends nothing."""
@@ -208,93 +213,6 @@ def replace_process(channel: Channel, reason: str, started: Sequence[Exchange], 
         exchange.abort_stream()
     flush()
     gpu_errors.replace_process(channel, reason, [exchange.state.number for exchange in started])
-
-
-async def serve_requests(
-    channel: Channel,
-    worker: Worker,
-    handle: Callable[[Exchange], Awaitable[None]],
-    create: Callable[..., Exchange] = Exchange,
-) -> None:
-    """Calls `handle` for each request until the node agent stops the worker. Then closes the remaining connections."""
-    loop = asyncio.get_running_loop()
-    stopped = asyncio.Event()
-    exchanges: dict[Any, Exchange] = {}  # by task
-    agent = int(os.environ.get("MOSEC_WORKER_AGENT_PID", 0))  # set if the agent isolates pipelines
-
-    def wait_for_stop() -> None:
-        channel.next_batch()  # the worker gets no batches, so this only returns when it has to stop
-        loop.call_soon_threadsafe(stopped.set)
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        # Payloads may be pickles, and before Linux 7.1, other pipelines can connect to the socket.
-        if agent and _peer_process(writer) != agent:
-            writer.close()
-            return
-        try:
-            exchange = create(*await _read_request(reader, writer), worker, writer)
-        except (asyncio.IncompleteReadError, ConnectionError):
-            writer.close()  # the client has disconnected
-            return
-        task = asyncio.current_task()
-        exchanges[task] = exchange
-        watcher = asyncio.create_task(_close_after_disconnect(reader, exchange))
-        try:
-            await handle(exchange)
-        finally:
-            watcher.cancel()
-            exchange.close()
-            del exchanges[task]
-
-    async def serve_like_macos(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)  # Linux doubles it
-        await serve(reader, writer)
-
-    accept, backlog = (serve_like_macos, 128) if IS_PORTABLE and sys.platform == "linux" else (serve, 4096)
-    path = os.path.join(channel.create_socket_dir(), "worker.sock")
-    server = await asyncio.start_unix_server(accept, path, limit=_MAX_HEAD_BYTES, backlog=backlog)
-    channel.report_engine_ready(path)
-    start_native_thread(wait_for_stop, ())
-    await stopped.wait()
-    server.close()
-    for exchange in exchanges.values():
-        exchange.close()
-    if exchanges:
-        await asyncio.wait(list(exchanges), timeout=CLEAN_UP_SECONDS)
-
-
-def _peer_process(writer: asyncio.StreamWriter) -> int:
-    if sys.platform != "linux":
-        raise NotImplementedError("isolation needs Linux")
-    credentials = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    return int(_CREDENTIALS.unpack(credentials)[0])
-
-
-async def _close_after_disconnect(reader: asyncio.StreamReader, exchange: Exchange) -> None:
-    # The gateway sends nothing after the request, so this returns when it closes the connection. The frames of a
-    # WebSocket do not pass `reader`.
-    with contextlib.suppress(ConnectionError):
-        await reader.read(1)
-    exchange.close()
-
-
-async def _read_request(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> tuple[RequestState, Input]:
-    """Reads a request. The node agent sends its payload, and then the gateway sends its HTTP head."""
-    flags, length = _INPUT_HEADER.unpack(await reader.readexactly(_INPUT_HEADER.size))
-    payload = await reader.readexactly(length)
-    head = await reader.readuntil(b"\r\n\r\n")
-    lines = [line.partition(b":") for line in head.split(b"\r\n")[1:-2]]
-    fields = [(name.lower(), value.strip()) for name, _, value in lines]
-    headers = dict(fields)
-    body = Input(payload, bool(flags & INGRESS), headers.get(b"mosec-stream") == b"false", not flags & EGRESS)
-    body.wants_progress = PROGRESS_HEADER in headers
-    writer.transport.set_write_buffer_limits(high=MAX_UNREAD_BYTES)
-    method, target, _ = head.split(b" ", 2)
-    fields = _facts.client_headers(fields)
-    fields += _facts.from_http(method, target, headers, bool(flags & _TRUSTED_KEY_NAME))
-    header_lines = b"".join(b"%b:%b\n" % field for field in fields)
-    state = RequestState(int(headers.get(b"x-request-id", b"0"), 16), header_lines, flags)
-    return state, body
 
 
 _old_names.add_to(__name__)

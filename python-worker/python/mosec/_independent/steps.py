@@ -13,7 +13,8 @@ from typing import Any
 
 from mosec import _old_names, _traces
 from mosec._batching.forward import with_context
-from mosec._independent.connection import Exchange, replace_process, serve_requests
+from mosec._independent.connection import Exchange, replace_process
+from mosec._independent.listener import serve_requests
 from mosec._independent.time_limit import TimeLimit
 from mosec._native import Channel
 from mosec._responses.complete import GeneratorResult, Returned

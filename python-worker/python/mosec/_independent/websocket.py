@@ -6,7 +6,7 @@ import contextlib
 import hashlib
 import math
 from collections import deque
-from typing import Any, Self, cast
+from typing import Any, Self
 
 from mosec._independent.connection import MAX_UNREAD_BYTES, Exchange, Input
 from mosec._independent.time_limit import TimeLimit
@@ -82,8 +82,8 @@ class FrameEncoder(ResponseEncoder):
         return self.frames.close(code, reason.encode(errors="replace").decode()) + failed_last_chunk(status)
 
 
-class WebSocket(Exchange, asyncio.Protocol):
-    """Takes over the socket of a request. As an iterator, it is the argument of `forward`."""
+class WebSocket(Exchange):
+    """Reads and writes the frames of a connection. As an iterator, it is the argument of `forward`."""
 
     encoder: FrameEncoder
 
@@ -95,9 +95,9 @@ class WebSocket(Exchange, asyncio.Protocol):
         state: RequestState,
         body: Input,
         worker: Any,
-        writer: asyncio.StreamWriter,
+        transport: asyncio.Transport,
     ) -> None:
-        super().__init__(state, body, worker, writer)
+        super().__init__(state, body, worker, transport)
         self.encoder = FrameEncoder(worker, state)
         self.disconnected = asyncio.Event()
         state.max_call_seconds = limit.timeout
@@ -113,10 +113,6 @@ class WebSocket(Exchange, asyncio.Protocol):
         self._pong = b""
         self._message_at = 0.0
         self._timer.cancel()
-        self._transport = cast(asyncio.Transport, writer.transport)
-        self._transport.pause_reading()
-        self._transport.set_protocol(self)
-        self._transport.resume_reading()  # also repeats a disconnect that has already arrived
 
     def __iter__(self) -> Self:
         raise TypeError("the messages of a WebSocket arrive over time: read them with `async for`")
