@@ -26,12 +26,8 @@ struct Report {
     counts: BTreeMap<Revision, Counts>,
     /// When each revision's number of requests without an error last grew.
     last_successes: BTreeMap<Revision, Instant>,
-}
-
-impl Report {
-    fn successes(&self, revision: Revision) -> u64 {
-        self.counts.get(&revision).map_or(0, successes)
-    }
+    /// The same for its errors.
+    last_errors: BTreeMap<Revision, Instant>,
 }
 
 fn successes(counts: &Counts) -> u64 {
@@ -43,17 +39,23 @@ impl Traffic {
     /// each run.
     pub fn record_report(&mut self, gateway: &str, counts: BTreeMap<Revision, Counts>, now: Instant) {
         let previous = self.gateways.get(gateway);
-        let last_success = |(&revision, counts): (&Revision, &Counts)| {
-            if successes(counts) > previous.map_or(0, |report| report.successes(revision)) {
-                return Some((revision, now));
-            }
-            Some((revision, *previous?.last_successes.get(&revision)?))
+        let last_growth = |count: fn(&Counts) -> u64, times: fn(&Report) -> &BTreeMap<Revision, Instant>| {
+            let of_revision = |(&revision, counts): (&Revision, &Counts)| {
+                let before = previous.and_then(|report| report.counts.get(&revision));
+                if count(counts) > before.map_or(0, count) {
+                    return Some((revision, now));
+                }
+                Some((revision, *times(previous?).get(&revision)?))
+            };
+            counts.iter().filter_map(of_revision).collect()
         };
-        let last_successes = counts.iter().filter_map(last_success).collect();
+        let last_successes = last_growth(successes, |report| &report.last_successes);
+        let last_errors = last_growth(|counts| counts.errors, |report| &report.last_errors);
         let report = Report {
             received: now,
             counts,
             last_successes,
+            last_errors,
         };
         self.gateways.insert(gateway.to_owned(), report);
         gateways::remove_oldest(&mut self.gateways, |report| report.received);
@@ -96,6 +98,13 @@ impl Traffic {
         reports
             .filter_map(|report| report.last_successes.get(&revision).copied())
             .max()
+    }
+
+    /// Returns whether a gateway has reported an error of this revision after its last success.
+    pub(crate) fn has_failed_last(&self, revision: Revision) -> bool {
+        let reports = self.gateways.values();
+        let last_error = reports.filter_map(|report| report.last_errors.get(&revision).copied());
+        last_error.max() > self.last_success(revision)
     }
 
     /// Returns the request counts of a revision, summed over all gateways.

@@ -16,7 +16,7 @@ const FIRST_WEIGHT: u64 = 25;
 const FIRST_RESULT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time without a success in the serving revision after which no first result is expected.
 const QUIET_TIME: Duration = Duration::from_secs(5);
-/// Replaces [`QUIET_TIME`] after an error. If the serving revision is idle or fails too, there is no reason to keep it.
+/// Replaces [`QUIET_TIME`] after an error. If the serving revision fails too, there is no reason to keep it.
 const QUIET_TIME_AFTER_ERROR: Duration = Duration::from_secs(60);
 /// Errors that fail an update at its time limit. Fewer may be due to bad inputs.
 const MIN_ERRORS: u64 = 3;
@@ -54,7 +54,8 @@ impl Update<'_> {
         let continues = match counts.errors {
             0 => quiet_for < QUIET_TIME && age < FIRST_RESULT_TIMEOUT,
             1..MIN_ERRORS => quiet_for < QUIET_TIME_AFTER_ERROR && age < self.trial_timeout(),
-            _ => quiet_for < QUIET_TIME_AFTER_ERROR,
+            // A pause of the clients does not mend the new revision.
+            _ => quiet_for < QUIET_TIME_AFTER_ERROR || !self.traffic.has_failed_last(old.revision),
         };
         continues.then_some(Trial {
             errors: counts.errors,

@@ -62,7 +62,8 @@ fn only_several_errors_beside_a_working_revision_fail_the_update() {
         ([99, 0], [0, 0], UPDATED),
         ([99, 99], [1, 99], UPDATED),
         ([1, 99], [0, 99], UPDATED),
-        ([1, 0], [0, 99], UPDATED),
+        ([1, 0], [0, 2], UPDATED),
+        ([1, 0], [0, 99], "2 serving 100% 2"),
     ] {
         let mut cluster = update_to(&engine_spec());
         assert_eq!(
