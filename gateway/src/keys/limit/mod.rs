@@ -28,6 +28,8 @@ const LARGER_SHARE_TIME: Duration = Duration::from_secs(3);
 const SMALLER_SHARE_TIME: Duration = Duration::from_secs(7);
 /// The time that the rate may lose while regular reports move it from a full bucket to another. Long waits include it.
 const MOVING_TIME: Duration = Duration::from_secs(2);
+/// The time in which a share returns from a gateway that has only rejected a request of the key.
+const RETURN_TIME: Duration = Duration::from_secs(5);
 
 /// Shares that replace the equal ones for some seconds.
 #[derive(Debug, Clone, Copy)]
@@ -150,10 +152,12 @@ impl LocalKeyUse {
             return Ok(());
         }
         let retry_after = self.time_until_room(rate).unwrap_or_else(|| {
-            // A smaller share ends soon, because this request counts as demand.
             let equal = wait * share.gateways;
-            let larger = granted.filter(|&it| it > equal_share(share.gateways));
-            larger.map_or(equal, |it| wait.div_f64(speed_of(it)))
+            let Some(granted) = granted else { return equal };
+            // A smaller share ends soon, because this request counts as demand.
+            let larger = Some(granted).filter(|&it| it > equal_share(share.gateways));
+            let own = larger.map_or(equal, |it| wait.div_f64(speed_of(it)));
+            own.min(RETURN_TIME)
         });
         Err(ExceededKeyLimit::Rate { retry_after })
     }

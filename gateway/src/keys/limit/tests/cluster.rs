@@ -60,7 +60,7 @@ impl Cluster {
         self.gateways[index].set_grants(&self.share, granted, now, now);
     }
 
-    fn request(&mut self, gateway: usize) -> Result<(), ExceededKeyLimit> {
+    pub(super) fn request(&mut self, gateway: usize) -> Result<(), ExceededKeyLimit> {
         let arrived = self.now();
         loop {
             let now = self.now();
@@ -74,7 +74,7 @@ impl Cluster {
         }
     }
 
-    fn wait_until(&mut self, end: Duration) {
+    pub(super) fn wait_until(&mut self, end: Duration) {
         while self.now() < end {
             self.step();
         }

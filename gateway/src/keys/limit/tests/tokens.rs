@@ -56,6 +56,30 @@ fn a_returned_reservation_is_available_at_once_but_does_not_enlarge_the_bucket()
 }
 
 #[test]
+fn a_client_that_mostly_uses_one_gateway_is_not_sent_away_for_long() {
+    const TOKENS: u32 = 1000;
+    for seed in 0..20 {
+        // The whole rate regains one request in 3 s.
+        let (mut cluster, mut random) = (cluster("20000/min", 2), StdRng::seed_from_u64(seed));
+        let (mut used, mut longest) = (0, Duration::ZERO);
+        while cluster.now() < 600 * SECOND {
+            let gateway = usize::from(random.random_bool(0.15));
+            let result = cluster.request(gateway);
+            let (share, now) = (cluster.share, cluster.now());
+            if let Err(ExceededKeyLimit::Rate { retry_after }) = result {
+                longest = longest.max(retry_after);
+                cluster.wait_until(now + retry_after.max(SECOND));
+            } else {
+                cluster.gateways[gateway].correct(&share, 1, TOKENS, now);
+                used += TOKENS;
+            }
+        }
+        assert!(longest < 10 * SECOND, "seed {seed}: {longest:?}");
+        assert!((198_000..242_000).contains(&used), "seed {seed}: {used}");
+    }
+}
+
+#[test]
 fn extreme_numbers_cause_no_overflow() {
     for limit in ["1/h", "4294967295/s"] {
         let mut cluster = cluster(limit, 2);
