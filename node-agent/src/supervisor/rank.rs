@@ -192,11 +192,10 @@ impl Replica {
         if self.rank.is_none_or(|rank| rank.number > 0) {
             return std::future::pending().await;
         }
-        let mut is_paused = false;
         self.wait_for_topology(|topology| {
             let (deployment, own) = self.find_placement(topology)?;
             let pauses = should_step_aside(topology, deployment, own);
-            match (std::mem::replace(&mut is_paused, pauses), pauses) {
+            match (worker.is_paused.send_replace(pauses), pauses) {
                 (false, true) => {
                     self.log_warning("gets no new requests, because the node of another rank is silent");
                     self.pool.pause_worker(worker);

@@ -210,6 +210,28 @@ def test_a_lost_node_releases_the_others_until_enough_nodes_have_room(hosts: Hos
     hosts.wait_until(lambda: hosts.add(0) == 11, "an answer", ignore=(AssertionError,))
 
 
+def test_a_request_does_not_wait_for_the_end_of_rank_0_if_another_agent_was_killed(hosts: Hosts) -> None:
+    hosts.start_hosts(4)
+    hosts.deploy(hosts.manifest(replicas=2, env={"STAYS": "1"}))
+    ranks = hosts.wait_for_ranks(4)
+    engines = [find_engine(rank) for rank in ranks]
+    (hold := hosts.directory / "hold").touch()
+
+    def find_holder() -> list[int]:
+        return [index for index in (0, 2) if (hosts.directory / f"held-by-{engines[index].pid}").exists()]
+
+    with ThreadPoolExecutor(1) as threads:
+        answer = threads.submit(hosts.add, -1)
+        try:
+            (first,) = hosts.wait_until(find_holder, "a held request")
+            hosts.kill(ranks[first + 1]["node"])
+            hosts.wait_until(lambda: not is_running(engines[first + 1].pid), "the end of rank 1")
+        finally:
+            hold.unlink()
+        assert answer.result() == 10
+    assert is_running(engines[first].pid)
+
+
 def test_rank_0_steps_aside_while_the_host_of_another_rank_is_frozen(hosts: Hosts) -> None:
     hosts.start_hosts(4)
     hosts.deploy(hosts.manifest(replicas=2))

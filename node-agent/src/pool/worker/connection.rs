@@ -80,7 +80,13 @@ impl Worker {
                     None => tokio::time::sleep(WORKER_EXIT_TIMEOUT).await,
                 }
             };
-            self.ended.run_until_cancelled(wait).await;
+            let mut is_paused = self.is_paused.subscribe();
+            tokio::select! {
+                () = self.ended.cancelled() => {}
+                () = wait => {}
+                // The silent node explains the failure, and another replica works.
+                _ = is_paused.wait_for(|&is_paused| is_paused) => {}
+            }
         }
         // If the process has ended, the pool has already taken the request back.
         let Some((queued, place)) = self.take_request(number, item) else {

@@ -76,6 +76,8 @@ pub(crate) struct Worker {
     pub(crate) refused: CancellationToken,
     /// Cancelled, while `state` is locked, when the process has ended. The worker accepts no further batches then.
     pub(crate) ended: CancellationToken,
+    /// Whether this is a rank 0 that gets no requests, because the node of another rank is silent.
+    pub(crate) is_paused: tokio::sync::watch::Sender<bool>,
     /// The number of an [`Access`]. It changes only while the state of the pool is locked.
     access: AtomicU8,
     /// Its supervisor watches this.
@@ -129,6 +131,7 @@ impl Worker {
             ring_failed: CancellationToken::new(),
             refused: CancellationToken::new(),
             ended: CancellationToken::new(),
+            is_paused: Default::default(),
             access: AtomicU8::new(Access::Full as u8),
             diagnosis: Default::default(),
             used_places: AtomicU32::new(0),

@@ -1,6 +1,7 @@
 """An engine whose ranks each add `10 ** rank` to the number in a request, so that an answer proves that all took part.
 
 Like vLLM, no rank notices that another has ended until a request needs it. Rank 0 then responds with 500, and fails.
+It exits soon afterwards, unless the variable `STAYS` is set.
 While the file `hold` exists in the directory `STATE`, requests with a negative number wait.
 While `hold-start` exists, no rank completes its start.
 """
@@ -42,6 +43,7 @@ class Handler(BaseHTTPRequestHandler):
         number = int(self.rfile.read(int(self.headers["content-length"])))
         while number < 0 and (STATE / "hold").exists():
             (STATE / "held").touch()
+            (STATE / f"held-by-{os.getpid()}").touch()
             time.sleep(0.05)
         try:
             with self.lock:
@@ -51,7 +53,8 @@ class Handler(BaseHTTPRequestHandler):
         except (OSError, ValueError):
             Handler.is_broken = True
             self.respond(500, "a rank has ended")
-            threading.Timer(0.2, os._exit, [1]).start()
+            if not os.environ.get("STAYS"):
+                threading.Timer(0.2, os._exit, [1]).start()
         else:
             self.respond(200, str(number + 1))
 
