@@ -266,8 +266,9 @@ impl QuicConnector {
         self.remember(address, parts.tcp.is_quic_over_tcp);
         if let Some(quic_over_tcp) = quic_over_tcp {
             // The task needs no owner, because it ends with the link.
-            tokio::spawn(quic_over_tcp.run(quic, pending()));
-        } else if self.settings.tcp_on_loopback || !is_loopback(address) {
+            tokio::spawn(quic_over_tcp.run(quic.clone(), pending()));
+        }
+        if self.settings.tcp_on_loopback || !is_loopback(address) {
             let (connector, agent) = (self.tcp_connector.clone(), parts.peer.clone());
             tokio::spawn(tcp::connect(address, connector, quic, agent, parts.tcp.clone()));
         }

@@ -60,6 +60,10 @@ const MAX_UNSENT_BYTES: u32 = 256 * 1024;
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between attempts to open the connection.
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
+/// Longest round trip with which a link without UDP gets this connection.
+const MAX_NEARBY_ROUND_TRIP: Duration = Duration::from_millis(5);
+/// The first round trips of a link may be long only because its hosts are busy.
+const DISTANCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 type Secret = [u8; 32];
 
@@ -68,7 +72,7 @@ type Secret = [u8; 32];
 pub(super) struct LinkTcp {
     /// Contains `None` if this end has closed the link before there was a connection.
     connection: SetOnce<Option<Arc<TcpConnection>>>,
-    /// Whether the link uses a QUIC-over-TCP connection instead of UDP (ADR 94). It then has no connection for large frames.
+    /// Whether the link uses a QUIC-over-TCP connection instead of UDP (ADR 94).
     pub(super) is_quic_over_tcp: bool,
     pub(super) quic_over_tcp_failure: OnceLock<String>,
     /// The TCP fallbacks of the link's UDP socket. Only upstreams need them.
@@ -327,6 +331,10 @@ pub(super) async fn connect(
     tcp: Arc<LinkTcp>,
 ) {
     let attempts = async {
+        // A distant node without UDP may be behind SSH, where heartbeats would wait behind the data of this connection.
+        while tcp.is_quic_over_tcp && quic.min_rtt() > MAX_NEARBY_ROUND_TRIP {
+            sleep(DISTANCE_CHECK_INTERVAL).await;
+        }
         let mut has_failed = false;
         loop {
             let stream = timeout(HANDSHAKE_TIMEOUT, open_stream(address, &connector, &agent));

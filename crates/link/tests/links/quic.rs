@@ -291,7 +291,7 @@ async fn large_payloads_are_stored_in_the_arena_while_half_of_it_is_free() {
     .await;
 }
 
-async fn check_payloads_in_arena(mut pair: Pair) {
+pub(crate) async fn check_payloads_in_arena(mut pair: Pair) {
     let arena = arena(1 << 20);
     pair.agent.receiver.use_arena(arena.clone());
     // The third payload needs a block of 512 KiB, but the first one already uses 128 KiB.

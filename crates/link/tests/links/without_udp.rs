@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use mosec_link::LinkError;
+use mosec_link::frame::Frame;
 use mosec_link::transport::{ALPN, CloseCode, Connection, LinkSettings, QuicConnector, QuicListener};
 use mosec_tls::{ClusterCa, Identity, Role, client_config, server_config};
 use mosec_types::Trust;
@@ -126,6 +127,30 @@ async fn tunnels_share_one_connection_and_do_not_wait_for_each_other() {
         }
         assert!(!writing.is_finished());
         assert_eq!(network.connections.len(), 1);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn large_frames_to_a_nearby_host_get_their_own_connection() {
+    bounded_transfer(async {
+        let settings = LinkSettings {
+            tcp_on_loopback: true,
+            ..LinkSettings::default()
+        };
+        let mut network = Network::start(settings).await;
+        let mut pair = network.connect().await;
+        pair.agent.receiver.use_arena(arena(16 << 20));
+        // The round trips of an idle link include the delay of acknowledgements.
+        while !pair.upstream.sender.stats().unwrap().has_tcp {
+            pair.upstream.sender.send(Frame::Ping).unwrap();
+            next_frame(&mut pair.agent.receiver).await.unwrap();
+            pair.agent.sender.send(Frame::Ping).unwrap();
+            next_frame(&mut pair.upstream.receiver).await.unwrap();
+        }
+        assert!(pair.upstream.sender.is_tcp_only());
+        assert_eq!(network.connections.len(), 2);
+        crate::quic::check_payloads_in_arena(pair).await;
     })
     .await;
 }
