@@ -71,7 +71,7 @@ bench-prefixes: $(if $(MEASURE),,install-wheel) target/prefixes-venv/.installed 
 	PYTHONPATH=bench/support:tests/support target/prefixes-venv/bin/python bench/prefixes/compare.py $(or $(MEASURE),$(VENV)) $(PREFIXES_ARGS)
 
 bench-prefix-cost: ## measure the time to find the prefix of a long prompt, and the memory for a million prompts
-	$(CARGO) test --release -p mosec-gateway --lib -- --ignored --nocapture --test-threads 1 prefix::
+	$(CARGO) test --release -p mosec-dispatch --lib -- --ignored --nocapture --test-threads 1 prefix::
 
 bench-fair-keys: $(if $(MEASURE),,install-wheel) ## measure how two API keys share an engine with `fair_keys`, and a limit in tokens
 	PYTHONPATH=tests/support $(or $(MEASURE),$(VENV))/bin/python bench/fair_keys/two_keys.py $(FAIR_KEYS_ARGS)

@@ -3,7 +3,6 @@
 //! A request arrives through [`listen`], and takes the steps in [`request`] unless it asks for one of the [`pages`].
 //! The steps use the parts of [`shared`]: [`routing`], [`keys`], [`limits`] and [`metrics`]. [`http`] reads and writes
 //! the messages. If there is an [`access_log`], they add to the line of their request. [`grpc`] converts calls to such requests.
-//! [`json`] reads and edits their bodies, and [`prefix`] finds the part of a prompt that selects the replica of an engine.
 //!
 //! [`server`] runs one task that accepts connections, one for each connection and HTTP/2 stream, and one that applies new
 //! topologies. [`cluster`] connects it to the control plane. [`jobs`] keeps requests in the [`job_store`], and runs them later.
@@ -17,7 +16,6 @@ mod grpc;
 mod http;
 mod job_store;
 mod jobs;
-mod json;
 mod keys;
 mod limits;
 mod listen;
@@ -26,7 +24,6 @@ mod old_names;
 mod on_demand;
 mod options;
 mod pages;
-mod prefix;
 mod request;
 mod routing;
 mod server;

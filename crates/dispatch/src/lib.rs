@@ -8,13 +8,17 @@
 //! another node, or the workers of this process. The target either responds, or returns the request to the
 //! [`BatchOwner`], which retries or fails it. If a request is dropped because of a defect, its client receives an
 //! internal error.
+//!
+//! [`prefix`] finds the part of a prompt that selects the replica of an engine. It reads the body with [`json`].
 
 mod dispatcher;
+pub mod json;
 pub mod large;
 mod link;
 mod metrics;
 mod outage;
 mod policy;
+pub mod prefix;
 mod registry;
 mod request;
 #[cfg(test)]

@@ -6,10 +6,10 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use hyper::body::{Body, Frame};
 use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH};
+use mosec_dispatch::json;
 
 use super::response::{self, HttpResponse};
 use super::response_body::{BodyError, ResponseBody};
-use crate::json;
 
 /// Larger messages pass unchanged. This is enough for a response with several images.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;

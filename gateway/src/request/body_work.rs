@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use hyper::header::CONTENT_LENGTH;
+use mosec_dispatch::json::{self, Edit, Object};
 use mosec_types::ErrorCode;
 
 use super::inbound::Inbound;
 use crate::http::request_body::RequestBody;
-use crate::json::{self, Edit, Object};
 use crate::limits::body_memory::MemoryPermit;
 use crate::shared::Shared;
 

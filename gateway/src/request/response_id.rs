@@ -1,10 +1,10 @@
 //! IDs of stored responses that name their replica, such as `resp_abc-mosec-7-0-2` (ADR 22). Pure.
 
+use mosec_dispatch::json::{self, Edit, Object};
 use mosec_dispatch::pin::Owner;
 use serde_json::Value;
 
 use crate::http::edited_body::Editor;
-use crate::json::{self, Edit, Object};
 
 pub(super) const SEPARATOR: &str = "-mosec-";
 const PREVIOUS: &str = "previous_response_id";

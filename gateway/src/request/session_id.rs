@@ -7,12 +7,12 @@ use hyper::header::{COOKIE, HeaderValue};
 use hyper::http::request::Parts;
 use memchr::memmem;
 use mosec_dispatch::AffinityKey;
+use mosec_dispatch::json::{self, Edit};
 use mosec_dispatch::pin::{self, Owner};
 use mosec_types::spec::{Affinity, Sessions};
 
 use super::response_id::SEPARATOR;
 use crate::http::edited_body::Editor;
-use crate::json::{self, Edit};
 use crate::routing::route::Route;
 
 const PROCESS_DIGITS: usize = 16;

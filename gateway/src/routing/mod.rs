@@ -18,6 +18,7 @@ use arc_swap::ArcSwap;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method};
 use mosec_dispatch::Registry;
+use mosec_dispatch::prefix::Prefixes;
 use mosec_types::{ErrorCode, Revision, StageIndex, StageKey};
 use tokio::time::Instant;
 
@@ -28,7 +29,6 @@ use self::table::RouteTable;
 use self::weighted::PathRoutes;
 use crate::metrics::revision::RevisionFamilies;
 use crate::on_demand::Gates;
-use crate::prefix::Prefixes;
 
 /// The current routes and their dispatchers. [`topology`] updates them.
 pub(crate) struct Router {

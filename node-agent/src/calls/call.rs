@@ -136,7 +136,7 @@ impl<'a> Call<'a> {
             payload: Payload::Bytes(payload),
             losses: 0,
             traced: is_traced,
-            affinity: None,
+            affinity: callee.find_affinity(&new.payload),
             spans: Vec::new(),
             stream: StreamState::new(new.timeout),
             responder: Responder::new(Sink(sender)),

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_dispatch::AffinityKey;
+use mosec_dispatch::prefix::StagePrefixes;
 use mosec_telemetry::Throttle;
 use mosec_types::{ErrorCode, RequestId, StageIndex, StageSpec};
 use serde::Serialize;
@@ -29,6 +31,8 @@ pub(super) struct Callee {
     pub(super) index: StageIndex,
     pub(super) stage: StageSpec,
     pub(super) caller: Arc<Pool>,
+    /// Set for an engine with `affinity: prefix`.
+    prefixes: Option<StagePrefixes>,
     metrics: CallMetrics,
     /// The log of the caller.
     log: Option<Arc<WorkerLog>>,
@@ -42,6 +46,7 @@ impl Callee {
         Some(Self {
             index,
             metrics: caller.metrics.calls(caller.spec.name.as_str(), &stage.name),
+            prefixes: stage.has_prefix_affinity().then(StagePrefixes::default),
             stage,
             caller: caller.clone(),
             log,
@@ -55,6 +60,11 @@ impl Callee {
             (None, Some(_)) => CalleeKind::Connections,
             (None, None) => CalleeKind::Batches,
         }
+    }
+
+    /// Counts the prompt of a call, and returns the key that selects its replica.
+    pub(super) fn find_affinity(&self, payload: &[u8]) -> Option<AffinityKey> {
+        self.prefixes.as_ref()?.find_key(payload, self.stage.replicas)
     }
 
     pub(super) fn timeout_of_caller(&self) -> Duration {

@@ -89,6 +89,16 @@ def test_a_job_reaches_the_replica_of_its_prefix(four_replicas: Cluster) -> None
     assert [run_job(tenant) for tenant in range(8)] == replicas[:8]
 
 
+def test_calls_with_the_same_prefix_reach_the_same_replica(shared_cluster: Cluster) -> None:
+    caller = {"name": "ask", "worker": "workers:Ask", "calls": {"llm": "llm"}}
+    routes = [{"path": "/v1/chat/completions", "stages": ["ask"]}]
+    deploy(shared_cluster, caller, ENGINE | {"replicas": 4, "affinity": "prefix"}, routes=routes)
+    for _ in range(3):
+        replicas = locate_tenants(shared_cluster.url)
+    assert locate_tenants(shared_cluster.url, range(47, -1, -1)) == replicas[::-1]
+    assert len(set(replicas)) == 4
+
+
 def test_conversations_with_a_long_common_context_spread_and_stay(four_replicas: Cluster) -> None:
     context, tools = text("context", 18_000), [{"type": "function", "function": {"name": "search"}}]
 

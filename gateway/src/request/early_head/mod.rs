@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hyper::header::ACCEPT;
 use hyper::http::request::Parts;
+use mosec_dispatch::json::to_standard;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -18,7 +19,6 @@ use self::body::LateBody;
 use crate::http::errors::ErrorFormat;
 use crate::http::events::{self, KEEP_ALIVE_INTERVAL};
 use crate::http::reply::Reply;
-use crate::json::to_standard;
 use crate::routing::route::{Route, RouteKind};
 
 /// Time after which the head is sent, as in workers. Until then, an error has its own status.

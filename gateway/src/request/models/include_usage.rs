@@ -1,10 +1,10 @@
 //! Asks an engine for the usage of a stream, and hides the result from a client that has not asked for it. Pure.
 
+use mosec_dispatch::json::{self, Edit, Object};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use crate::http::edited_body::Editor;
-use crate::json::{self, Edit, Object};
 
 const OPTIONS: &str = "stream_options";
 const INCLUDE: &str = "include_usage";

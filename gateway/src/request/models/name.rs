@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use mosec_dispatch::json::{Name, to_standard};
 use mosec_files::text;
 use mosec_types::spec::MAX_MODEL_BYTES;
 use mosec_types::text::first_bytes;
@@ -9,7 +10,6 @@ use percent_encoding::percent_decode_str;
 use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 
 use super::form;
-use crate::json::{Name, to_standard};
 
 const FIELD: &str = "model";
 

@@ -2,10 +2,10 @@
 //! Pure.
 
 use memchr::memmem;
+use mosec_dispatch::json;
 use serde_json::Value;
 
 use super::outline::Outlines;
-use crate::json;
 
 /// Fields with the response inside an event: of OpenAI and Cohere's v1, of Anthropic, and of Cohere's v2.
 const WRAPPERS: [&str; 3] = ["response", "message", "delta"];

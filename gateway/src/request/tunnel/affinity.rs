@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use hyper::HeaderMap;
-use mosec_dispatch::AffinityKey;
+use mosec_dispatch::json::{read, skip, to_standard};
+use mosec_dispatch::{AffinityKey, prefix};
 use mosec_types::ErrorCode;
 use mosec_types::spec::Affinity;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::request_body::ClientBody;
-use crate::json::{read, skip, to_standard};
 use crate::request::body_work;
 use crate::request::session_id::affinity_key;
 use crate::routing::Router;
@@ -18,9 +18,6 @@ use crate::routing::route::Route;
 
 /// Size of the part of a body that is searched for a prompt. The request is not queued until it has arrived.
 const MAX_SCANNED_BYTES: usize = 64 * 1024;
-/// The same for `prefix`: about a million tokens. It exceeds the text that counts, because clients send `model` and
-/// `tools` after the messages, and a conversation would move when they no longer fit.
-const MAX_PREFIX_SCANNED_BYTES: usize = 4 * 1024 * 1024;
 /// Time limit for that part, because a client may wait for a response before it sends more.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Size of the start of a plain text that identifies it. Later requests often add to the end.
@@ -52,7 +49,7 @@ async fn find_prefix_key(
     route: &Route,
     body: &ClientBody,
 ) -> Result<Option<AffinityKey>, ErrorCode> {
-    let start = read_start(body, MAX_PREFIX_SCANNED_BYTES).await?;
+    let start = read_start(body, prefix::MAX_SCANNED_BYTES).await?;
     let prefixes = router.prefixes.of(route.first_stage);
     let replicas = route.replicas.get(usize::from(route.first_stage.stage.0));
     let replicas = replicas.map_or(1, |&count| count.max(1));

@@ -6,13 +6,13 @@ use hyper::header::{
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Uri, Version};
 use mosec_dispatch::Fact;
+use mosec_dispatch::json::{Object, to_standard};
 use mosec_files::text;
 use mosec_types::ErrorCode;
 use percent_encoding::percent_decode_str;
 
 use super::forwarded::{self, ClientConnection};
 use crate::http::connection_headers::remove_connection_headers;
-use crate::json::{Object, to_standard};
 use crate::request::inbound::Inbound;
 use crate::request::job;
 use crate::routing::route::Route;

@@ -1,11 +1,13 @@
-"""A generator, and a stage that can run before it."""
+"""A generator, and stages that can run before it or call others."""
 
+import time
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
 from counting import count, occupy_gpu
 
-from mosec import ValidationError, Worker
+from mosec import Handle, ValidationError, Worker
 
 
 class Prepare(Worker):
@@ -24,3 +26,29 @@ class Count(Worker):
     async def forward(self, data: dict[str, Any]) -> AsyncIterator[dict[str, Any]]:
         async for chunk in count(data):
             yield chunk
+
+
+class Ask(Worker):
+    def __init__(self, llm: Handle) -> None:
+        self.llm = llm
+
+    async def forward(self, data: dict[str, Any]) -> Any:
+        return await self.llm(data, path="/v1/chat/completions")
+
+
+class Relay(Worker):
+    def __init__(self, callee: Handle) -> None:
+        self.callee = callee
+
+    async def forward(self, data: dict[str, Any]) -> Any:
+        return await self.callee(data)
+
+
+class Hold(Worker):
+    """Creates the file `started`, and responds when the file `until` exists."""
+
+    def forward(self, data: dict[str, Any]) -> dict[str, Any]:
+        Path(data["started"]).touch()
+        while not Path(data["until"]).exists():
+            time.sleep(0.01)
+        return data

@@ -10,6 +10,7 @@ use hyper::header::{
 };
 use hyper::{HeaderMap, Method, StatusCode, Uri};
 use mosec_dispatch::AffinityKey;
+use mosec_dispatch::json;
 use mosec_dispatch::pin::{self, Owner};
 use mosec_types::spec::Sessions;
 use mosec_types::{ErrorCode, ReplicaId, RequestId};
@@ -17,7 +18,6 @@ use mosec_types::{ErrorCode, ReplicaId, RequestId};
 use crate::http::edited_body;
 use crate::http::reply::{Failure, Reply};
 use crate::http::response::{self, HttpResponse};
-use crate::json;
 use crate::request::body_work;
 use crate::request::inbound::Inbound;
 use crate::request::receive::{max_bytes, read_early};

@@ -13,7 +13,7 @@ const SPECIAL_NUMBERS: [&[u8]; 2] = [b"NaN", b"Infinity"];
 const MAX_FIELDS: usize = 1024;
 
 /// Replaces `NaN` and `Infinity` by zeros, so that `serde_json` accepts the text. All positions stay the same.
-pub(crate) fn to_standard(json: &[u8]) -> Cow<'_, [u8]> {
+pub fn to_standard(json: &[u8]) -> Cow<'_, [u8]> {
     let mut result = Cow::Borrowed(json);
     let mut at = 0;
     let mut is_text = false;
@@ -41,7 +41,7 @@ pub(crate) fn to_standard(json: &[u8]) -> Cow<'_, [u8]> {
 }
 
 /// Removes a character and the whitespace around it from the start of `json`.
-pub(crate) fn skip(json: &mut &[u8], character: u8) -> Option<()> {
+pub fn skip(json: &mut &[u8], character: u8) -> Option<()> {
     *json = json
         .trim_ascii_start()
         .strip_prefix(&[character])?
@@ -50,7 +50,7 @@ pub(crate) fn skip(json: &mut &[u8], character: u8) -> Option<()> {
 }
 
 /// Removes a value from the start of `json`.
-pub(crate) fn read<T: DeserializeOwned>(json: &mut &[u8]) -> Option<T> {
+pub fn read<T: DeserializeOwned>(json: &mut &[u8]) -> Option<T> {
     let mut values = serde_json::Deserializer::from_slice(json).into_iter();
     let value = values.next()?.ok()?;
     *json = &json[values.byte_offset()..];
@@ -58,7 +58,7 @@ pub(crate) fn read<T: DeserializeOwned>(json: &mut &[u8]) -> Option<T> {
 }
 
 /// The name of a field. Unlike a `String`, it may have half of a surrogate pair, which Python accepts.
-pub(crate) struct Name(pub(crate) Vec<u8>);
+pub struct Name(pub Vec<u8>);
 
 impl<'de> Deserialize<'de> for Name {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -79,10 +79,10 @@ impl Visitor<'_> for Name {
 }
 
 /// A part of a text, and its replacement.
-pub(crate) type Edit = (Range<usize>, String);
+pub type Edit = (Range<usize>, String);
 
 /// Returns a text with these edits, which must not overlap.
-pub(crate) fn apply(text: &[u8], edits: impl IntoIterator<Item = Edit>) -> Vec<u8> {
+pub fn apply(text: &[u8], edits: impl IntoIterator<Item = Edit>) -> Vec<u8> {
     let mut edits = Vec::from_iter(edits);
     edits.sort_by_key(|(range, _)| range.start);
     let mut parts = Vec::new();
@@ -96,7 +96,7 @@ pub(crate) fn apply(text: &[u8], edits: impl IntoIterator<Item = Edit>) -> Vec<u
 }
 
 /// The positions of an object's fields. If a name occurs twice, the last one counts, as in Python.
-pub(crate) struct Object<'a> {
+pub struct Object<'a> {
     json: &'a [u8],
     /// Position of the first name, or of the closing brace.
     inside: usize,
@@ -112,7 +112,7 @@ struct Field {
 
 impl<'a> Object<'a> {
     /// Returns `None` if the text does not start with a complete object.
-    pub(crate) fn parse(json: &'a [u8]) -> Option<Self> {
+    pub fn parse(json: &'a [u8]) -> Option<Self> {
         let mark = "\u{feff}".as_bytes();
         Self::parse_at(json, if json.starts_with(mark) { mark.len() } else { 0 })
     }
@@ -149,21 +149,21 @@ impl<'a> Object<'a> {
     }
 
     /// Returns the JSON of a value.
-    pub(crate) fn raw(&self, name: &str) -> Option<&'a [u8]> {
+    pub fn raw(&self, name: &str) -> Option<&'a [u8]> {
         Some(self.json[self.fields[self.index(name)?].value.clone()].trim_ascii_end())
     }
 
     /// Returns `None` if the field is missing or has another type.
-    pub(crate) fn get<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
+    pub fn get<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
         serde_json::from_slice(self.raw(name)?).ok()
     }
 
-    pub(crate) fn object(&self, name: &str) -> Option<Self> {
+    pub fn object(&self, name: &str) -> Option<Self> {
         Self::parse_at(self.json, self.fields[self.index(name)?].value.start)
     }
 
     /// Replaces or adds a field. `value` is JSON, and `name` must not need escapes.
-    pub(crate) fn set(&self, name: &str, value: impl fmt::Display) -> Edit {
+    pub fn set(&self, name: &str, value: impl fmt::Display) -> Edit {
         match (self.index(name), self.fields.last()) {
             (Some(index), _) => (self.fields[index].value.clone(), value.to_string()),
             (None, Some(last)) => (last.value.end..last.value.end, format!(",\"{name}\":{value}")),
@@ -171,7 +171,7 @@ impl<'a> Object<'a> {
         }
     }
 
-    pub(crate) fn remove(&self, name: &str) -> Option<Edit> {
+    pub fn remove(&self, name: &str) -> Option<Edit> {
         let index = self.index(name)?;
         let field = &self.fields[index];
         let range = match (self.fields[..index].last(), self.fields.get(index + 1)) {
