@@ -15,7 +15,7 @@ check-python: $(VENV)/.test ## run Ruff and mypy
 	MYPYPATH=python-worker/python:tests:tests/support:tests/features $(MYPY)/tools --follow-imports=silent $(TYPED)
 	MYPYPATH=python-worker/python:tests/support $(MYPY)/scripts $(WITHOUT_PACKAGES) \
 	  configs/release/*.py configs/helm/mosec/files/*.py examples/automation/service/*.py bench/support/figures.py bench/support/offline.py bench/calls/*.py \
-	  tests/ecosystem/clients/services/*.py bench/fair_keys/*.py bench/starts/*.py bench/monitoring/*.py bench/builds/*.py bench/overhead/request_cost.py
+	  tests/ecosystem/clients/services/*.py bench/fair_keys/*.py bench/starts/*.py bench/monitoring/*.py bench/builds/*.py bench/overhead/request_cost.py bench/overhead/idle.py
 	MYPYPATH=python-worker/python:tests/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/jobs/*.py bench/report
 	MYPYPATH=python-worker/python:tests/support:bench:bench/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/tensors/*.py bench/tensors/service/*.py
 	MYPYPATH=python-worker/python:tests/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/autoscaling/*.py bench/support/offline.py

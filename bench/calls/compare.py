@@ -1,6 +1,6 @@
 """Compares calls between stages with the handles of Ray Serve, for a chain of three calls and a fan-out of 100.
 
-Exits with 1 if a server or a request fails.
+The chain also runs as three stages without a caller. Exits with 1 if a server or a request fails.
 """
 
 import argparse
@@ -31,7 +31,8 @@ def main() -> int:
         for pattern in options.patterns:
             loads = CONNECTIONS[pattern]
             workload = Workload("bench/calls/service.py", loads, partial(request, pattern), checks=16)
-            is_complete &= run_round(samples, number, pattern, workload, loads, commands(options), options)
+            servers = commands(options, pattern)
+            is_complete &= run_round(samples, number, pattern, workload, loads, servers, options)
     for pattern in options.patterns:
         print(f"### {pattern}\n\n{format_table(samples, pattern)}\n")
     return int(not is_complete or any(sample.failed for rounds in samples.values() for sample in rounds))
@@ -40,14 +41,14 @@ def main() -> int:
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("builds", metavar="VENV", type=Path, nargs="+", help="environment with a wheel of this project")
-    parser.add_argument("--ray", metavar="VENV", type=Path, required=True, help="environment with Ray Serve")
+    parser.add_argument("--ray", metavar="VENV", type=Path, help="environment with Ray Serve")
     parser.add_argument("--ray-forms", nargs="+", choices=RAY_FLAGS, default=list(RAY_FLAGS))
     parser.add_argument("--patterns", nargs="+", choices=CONNECTIONS, default=list(CONNECTIONS))
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=int, default=10, help="length of each measurement")
     parser.add_argument("--warm-up", type=int, default=1, help="seconds of load before each measurement")
     options = parser.parse_args()
-    pythons = [os.path.realpath(venv / "bin/python") for venv in [options.ray, *options.builds]]
+    pythons = [os.path.realpath(venv / "bin/python") for venv in [options.ray, *options.builds] if venv]
     for program in ["wrk", "unshare", "ip", *pythons]:
         if not shutil.which(program):
             parser.error(f"{program} is missing: install it")
@@ -61,16 +62,20 @@ def request(pattern: str, number: int) -> tuple[bytes, object]:
     return json.dumps(body).encode(), expected(body)
 
 
-def commands(options: argparse.Namespace) -> dict[str, str]:
+def commands(options: argparse.Namespace, pattern: str) -> dict[str, str]:
     def python(venv: Path, *arguments: object) -> str:
         return shlex.join(map(str, [venv.absolute() / "bin/python", *arguments, "--port", "{port}"]))
 
-    ray = python(options.ray, ROOT / "bench/calls/ray_service.py")
-    servers = {f"Ray Serve, {form}": f"{ray} {RAY_FLAGS[form]}" for form in options.ray_forms}
+    servers = {}
+    if options.ray:
+        ray = python(options.ray, ROOT / "bench/calls/ray_service.py")
+        servers = {f"Ray Serve, {form}": f"{ray} {RAY_FLAGS[form]}" for form in options.ray_forms}
     for venv in options.builds:
         suffix = f", {venv}" if len(options.builds) > 1 else ""
         servers[f"embedded{suffix}"] = python(venv, "{script}")
         servers[f"cluster{suffix}"] = python(venv, ROOT / "bench/support/cluster.py", "{script}")
+        if pattern == "chain":
+            servers[f"embedded, as stages{suffix}"] = python(venv, ROOT / "bench/calls/stages.py")
     return servers
 
 
