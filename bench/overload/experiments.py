@@ -1,4 +1,4 @@
-"""The three experiments of shapes.py. Each yields the figures of one round."""
+"""The experiments of shapes.py. Each yields the figures of one round."""
 
 import statistics
 from argparse import Namespace
@@ -80,6 +80,25 @@ class Flood(Overload):
             "Other key, answered": 1 - failed_share(others),
         }
         yield Row(shares, describe(others))
+
+
+class Spike(Overload):
+    """Three times the capacity arrive at a service that had half of it."""
+
+    caption = "A spike of three times the capacity"
+
+    def run(self, service: Service, options: Namespace) -> Iterator[Row]:
+        requests, start = numbered_requests(), 3
+        end = start + options.seconds
+        schedule = poisson(requests, CALM * self.capacity, 0, start, options.seed)
+        schedule += poisson(requests, 3 * self.capacity, start, end, options.seed)
+        results = Client(service.addresses, self.patience).send(schedule)
+        waits = [each.latency for each in results if each.outcome != RIGHT]
+        shares = {
+            "Answers, share of capacity": answer_rate(results, start, end) / self.capacity,
+            "p99 of the wait for an error, share of timeout": statistics.quantiles(waits, n=100)[98] / self.timeout,
+        }
+        yield Row(shares, describe(results))
 
 
 class Failing(Overload):

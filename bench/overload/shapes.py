@@ -12,7 +12,7 @@ from threading import Barrier
 from typing import NamedTuple
 
 from arrivals import allow_many_connections
-from experiments import Failing, Flood, Overload
+from experiments import Failing, Flood, Overload, Spike
 from figures import log, spread, table
 from setups import SETUPS, serve
 
@@ -41,6 +41,8 @@ SHAPES = {
     "keys-loop": Flood("loop"),
     "keys-tenants": Flood("many-tenants", capacity=4 / 0.22),
     "keys-full": Flood("short-queue"),
+    "spike": Spike("sleep"),
+    "spike-queue-timeout": Spike("queue-timeout"),
     "failing": Failing("failing"),
     "flaky": Failing("flaky"),
 }

@@ -29,7 +29,7 @@ _THRICE = "--rounds 3 --seconds 3"
 # All shapes would take too long. `few-tenants` also needs more than two slow cores for its load of 10.
 _SHAPES = (
     "fixed batches slow-batches many-tenants stages loop generator engine engine-unlimited impatient impatient-stages "
-    "keys keys-tenants failing"
+    "keys keys-tenants spike spike-queue-timeout failing"
 )
 
 PARTS = {

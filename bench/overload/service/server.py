@@ -91,6 +91,8 @@ def create_server(shape: str) -> Server:
     match shape:
         case "sleep" | "short-queue":
             server.append_worker(Sleep, num=REPLICAS)
+        case "queue-timeout":
+            server.append_worker(Sleep, num=REPLICAS, queue_timeout="250ms")
         case "slow":
             server.append_worker(Sleep, num=REPLICAS, args={"seconds": 0.5})
         case "batches":

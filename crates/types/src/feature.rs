@@ -283,6 +283,12 @@ features! {
         format: 6,
         is_needed_by: |spec| spec.stages.iter().any(|stage| stage.fair_keys),
     },
+    /// [`StageSpec::queue_timeout`].
+    QueueTimeout = Declaration {
+        name: "queue_timeout",
+        format: 6,
+        is_needed_by: |spec| spec.stages.iter().any(|stage| stage.queue_timeout.is_some()),
+    },
     /// [`ApiKey::tokens`]. No pipeline needs it.
     KeyTokens = Declaration {
         name: "keys with tokens",

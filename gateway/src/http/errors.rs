@@ -192,6 +192,10 @@ impl RequestError {
         } else if let Some(remedy) = hint::of_limit(code, route).or(cause.map(Into::into)) {
             hint::add(&mut response, &remedy);
         }
+        // Without the setting, the response stays that of MOSEC.
+        if code == ErrorCode::QueueFull && route.queue_timeout().is_some() {
+            response.headers_mut().insert(RETRY_AFTER, RETRY_AFTER_SECONDS);
+        }
         if self.expired_in_queue {
             response
                 .headers_mut()
@@ -297,7 +301,7 @@ fn name_limit(code: ErrorCode, format: ErrorFormat, route: &Route, config: &Conf
             format!("{text}: {}", hint::of_size(pipeline.max_request_bytes))
         }
         ErrorCode::BodyTooLarge => format!("{text}: the limit is {} bytes", pipeline.max_request_bytes),
-        ErrorCode::QueueFull => format!("{text}: the limit is {} waiting requests", pipeline.capacity),
+        ErrorCode::QueueFull => format!("{text}: {}", hint::queue_limits(route)),
         ErrorCode::UnsupportedCoding => "the content-encoding is not supported: use gzip or zstd".into(),
         _ => return None,
     })

@@ -94,12 +94,25 @@ pub(crate) fn of_limit(code: ErrorCode, route: &Route) -> Option<String> {
             )
         }
         ErrorCode::DiskFull => "give the gateway a --data-dir with more free space".into(),
+        ErrorCode::QueueFull if route.queue_timeout().is_some() => format!(
+            "{}: add replicas, or raise `queue_timeout` of the stage or `capacity` of the pipeline",
+            queue_limits(route)
+        ),
         ErrorCode::QueueFull => format!(
-            "the limit is {} waiting requests: add replicas, or raise --capacity of the script or `capacity` of the pipeline",
-            pipeline.capacity
+            "{}: add replicas, or raise --capacity of the script or `capacity` of the pipeline",
+            queue_limits(route)
         ),
         _ => return None,
     })
+}
+
+/// Names the limits at which the queues of a route reject requests.
+pub(crate) fn queue_limits(route: &Route) -> String {
+    let capacity = route.pipeline.capacity;
+    match route.queue_timeout() {
+        Some(time) => format!("the limits are a wait of {time:?} and {capacity} waiting requests"),
+        None => format!("the limit is {capacity} waiting requests"),
+    }
 }
 
 pub(crate) fn of_size(max_bytes: u64) -> String {

@@ -143,6 +143,12 @@ impl Route {
         )
     }
 
+    /// Returns the shortest `queue_timeout` of the stages and their callees.
+    pub(crate) fn queue_timeout(&self) -> Option<Duration> {
+        let timeout_of = |&stage| self.pipeline.stage(stage)?.queue_timeout;
+        self.needed_stages.iter().filter_map(timeout_of).min()
+    }
+
     /// Returns whether the last stage calls other stages. Earlier stages cannot.
     pub(crate) fn has_calls(&self) -> bool {
         self.stages().any(|stage| !stage.calls.is_empty())

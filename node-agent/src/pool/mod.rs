@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use mosec_dispatch::batch::BatchLimits;
 use mosec_dispatch::key_balance::KeyBalance;
-use mosec_dispatch::queue::Queue;
+use mosec_dispatch::queue::{Queue, QueueTimeout};
 use mosec_dispatch::retry::RetryPolicy;
 use mosec_dispatch::sharing::Sharing;
 use mosec_dispatch::{Registry, Window, credit};
@@ -59,6 +59,7 @@ pub(crate) struct Pool {
     awaited_stages: BTreeSet<StageIndex>,
     pub(crate) metrics: PoolMetrics,
     limits: BatchLimits,
+    queue_timeout: Option<QueueTimeout>,
     /// Set for workers with `affinity`.
     affinity: Option<homes::AffinityPolicy>,
     retry_policy: RetryPolicy,
@@ -142,6 +143,7 @@ impl Pool {
             awaited_stages: awaited_stages(spec, key.stage),
             metrics: metrics.pool(spec.name.as_str(), &stage.name, stage.max_batch_size > 1),
             limits: BatchLimits::of(stage),
+            queue_timeout: QueueTimeout::of(stage),
             affinity: stage
                 .affinity
                 .as_ref()

@@ -122,9 +122,23 @@ impl Pool {
             if let Some(pool) = pool.upgrade() {
                 pool.state.lock().timer_due.take_if(|at| *at == due);
                 pool.remove_expired(Instant::now());
+                pool.reject_overdue(Instant::now());
                 pool.send_queue();
             }
         });
+    }
+
+    /// Applies `queue_timeout`. Requests wait this long at a node only if they need a certain replica.
+    fn reject_overdue(&self, now: Instant) {
+        let Some(timeout) = self.queue_timeout else {
+            return;
+        };
+        let is_overdue = |queued: &QueuedRequest| timeout.rejects(&queued.request, queued.queued_at, now);
+        let overdue = self.state.lock().queue.extract(is_overdue);
+        self.metrics.queue_requests.sub(overdue.len() as i64);
+        for queued in overdue {
+            queued.request.fail(ErrorCode::QueueFull);
+        }
     }
 
     /// Sends `next` and the batches after it, until no worker has capacity, no request waits, or sending fails.
@@ -195,7 +209,9 @@ impl Pool {
         if state.queue.is_empty() {
             return None;
         }
-        if state.queue.was_overloaded() {
+        if let Some(timeout) = self.queue_timeout {
+            self.send_queue_at(Instant::now() + timeout.check_interval(), state);
+        } else if state.queue.was_overloaded() {
             // Requests that are passed over keep the credits of their upstreams until they are removed.
             self.send_queue_at(Instant::now() + EXPIRY_CHECK_INTERVAL, state);
         }

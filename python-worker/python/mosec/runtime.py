@@ -76,6 +76,7 @@ class Runtime:
     affinity: str | None = None
     private_directory: bool | None = None
     fair_keys: bool | None = None
+    queue_timeout: str | None = None
 
     def __post_init__(self) -> None:
         self.max_wait_time = from_text("maximum wait time", self.max_wait_time, duration)

@@ -133,6 +133,7 @@ class Server:
         protocol: str | None = None,
         private_directory: bool | None = None,
         fair_keys: bool | None = None,
+        queue_timeout: str | None = None,
     ) -> Runtime:
         """Appends a stage to each route, and returns it.
 
@@ -158,7 +159,8 @@ class Server:
         `affinity`: in a first stage, sends requests with the same "header:NAME", "cookie:NAME" or "model" to the same
         process, so that it can keep their model loaded. `private_directory`: each process runs in its own copy of the
         service's directory, so that it can use files with fixed names. `fair_keys`: a free place goes to the waiting
-        API key with the fewest open requests, instead of the oldest request.
+        API key with the fewest open requests, instead of the oldest request. `queue_timeout` (such as "300ms"): a
+        request that has waited this long for a process gets 429.
 
         `models`: values of a request's field `model` that select the route. Stages
         with the same path and the same models form one route.
@@ -236,6 +238,7 @@ class Server:
         fair_keys: bool | None = None,
         nodes: int | None = None,
         other_nodes: str | None = None,
+        queue_timeout: str | None = None,
     ) -> Engine:
         """Serves each route and all paths below it with an HTTP server such as vLLM or an ASGI app. Returns the stage.
 

@@ -67,6 +67,7 @@ KEYWORD_PARAMETERS += ["delivery=None", "max_wait=None", "preload=None", "affini
                     *KEYWORD_PARAMETERS,
                     "private_directory=None",
                     "fair_keys=None",
+                    "queue_timeout=None",
                 ],
                 "Server.append_worker": [
                     *ADDITIONAL_PARAMETERS,
@@ -78,6 +79,7 @@ KEYWORD_PARAMETERS += ["delivery=None", "max_wait=None", "preload=None", "affini
                     "protocol=None",
                     "private_directory=None",
                     "fair_keys=None",
+                    "queue_timeout=None",
                 ],
                 "Server.register_runtime": ["methods=None", "public=()", "jobs=()"],
             }.items()

@@ -96,7 +96,7 @@ prop_compose! {
     fn stage()(
         (name, module, class, mime) in ("[a-z]{1,6}", "[a-z]{1,6}", "[A-Z]{1,6}", "[a-z/]{1,9}"),
         (replicas, max_batch_size, attempts) in any::<(u32, u32, u32)>(),
-        (max_wait, timeout) in (millis(), millis()),
+        (max_wait, timeout, queue_timeout) in (millis(), millis(), proptest::option::of(millis())),
         (env, node_selector, secrets) in (vec(map(), 0..3), map(), vec(("[A-Z]{1,4}", "[a-z]{1,4}", any::<bool>()), 0..3)),
         (delivery, fair_keys) in (prop_oneof![Just(Delivery::Retry), Just(Delivery::AtMostOnce)], any::<bool>()),
         (streaming, preload, private_directory, model_files) in (any::<bool>(), any::<bool>(), any::<bool>(), vec(model_files(), 0..3)),
@@ -110,7 +110,7 @@ prop_compose! {
     ) -> StageSpec {
         let secret = |(variable, name, as_file): (_, String, _)| (variable, mosec_types::spec::SecretUse { name: name.parse().unwrap(), as_file });
         let secrets = secrets.into_iter().map(secret).collect();
-        StageSpec { affinity: affinity.map(|text| text.try_into().unwrap()), calls: calls.into_iter().collect(), max_replicas, target_load, name, module, class, replicas, max_batch_size, max_wait, timeout, env, node_selector, delivery, attempts, mime, streaming, batching, request_headers, needs: ResourceRequirements { gpus, gpu_memory, cpus, memory }, spread, anti_affinity, max_requests, max_memory, engine, max_concurrency, args, start_timeout, secrets, model_files, preload, private_directory, fair_keys }
+        StageSpec { queue_timeout, affinity: affinity.map(|text| text.try_into().unwrap()), calls: calls.into_iter().collect(), max_replicas, target_load, name, module, class, replicas, max_batch_size, max_wait, timeout, env, node_selector, delivery, attempts, mime, streaming, batching, request_headers, needs: ResourceRequirements { gpus, gpu_memory, cpus, memory }, spread, anti_affinity, max_requests, max_memory, engine, max_concurrency, args, start_timeout, secrets, model_files, preload, private_directory, fair_keys }
     }
 }
 

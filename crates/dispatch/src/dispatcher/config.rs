@@ -5,6 +5,7 @@ use std::time::Duration;
 use mosec_types::{PipelineName, PipelineSpec, StageIndex, StageKey};
 
 use crate::policy::batch::BatchLimits;
+use crate::policy::queue::QueueTimeout;
 use crate::policy::retry::RetryPolicy;
 
 /// A stage, as far as its dispatcher needs it.
@@ -17,6 +18,7 @@ pub struct StageConfig {
     pub limits: BatchLimits,
     /// Maximum number of requests in the queue.
     pub capacity: usize,
+    pub queue_timeout: Option<QueueTimeout>,
     pub retry_policy: RetryPolicy,
     /// Time without a ready replica after which requests are rejected, unless one starts. It covers the end of a worker and
     /// the detection of a broken link, so that clients do not notice them.
@@ -51,6 +53,7 @@ impl StageConfig {
             name: stage.name.clone(),
             limits: BatchLimits::of(stage),
             capacity: spec.capacity as usize,
+            queue_timeout: QueueTimeout::of(stage),
             retry_policy: RetryPolicy::of(spec, key.stage)?,
             grace,
             max_node_wait: match spec.idle_timeout {

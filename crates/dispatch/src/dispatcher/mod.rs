@@ -32,7 +32,7 @@ use self::state::{DeferredActions, DispatcherState};
 use crate::metrics::stage::{StageMetrics, StageSnapshot};
 use crate::metrics::{DispatchMetrics, Snapshot};
 use crate::policy::batch::{self, Availability, BatchDecision, BatchLimits};
-use crate::policy::queue::EXPIRY_CHECK_INTERVAL;
+use crate::policy::queue::{EXPIRY_CHECK_INTERVAL, QueueTimeout};
 use crate::policy::targets::TargetId;
 use crate::request::Request;
 use crate::request::class::QueueClass;
@@ -439,7 +439,8 @@ impl Dispatcher {
             actions.batches.push((target, batch));
         }
         if !state.queue.is_empty() {
-            let expiry_check = now + EXPIRY_CHECK_INTERVAL;
+            let timeout = self.config.queue_timeout;
+            let expiry_check = now + timeout.map_or(EXPIRY_CHECK_INTERVAL, QueueTimeout::check_interval);
             let next = [due, state.targets.next_resume()]
                 .into_iter()
                 .flatten()
@@ -494,6 +495,14 @@ impl Dispatcher {
                 actions.fail(state.queue.remove_expired(now), ErrorCode::DeadlineExceeded);
             } else {
                 actions.fail(state.queue.extract(|_| true), ErrorCode::NoReplica);
+            }
+            let Some(timeout) = self.config.queue_timeout else {
+                return;
+            };
+            for request in state.queue.extract(|it| timeout.rejects(it, it.arrived, now)) {
+                state.overload_log.has_loss = true;
+                self.metrics.count_rejection(ErrorCode::QueueFull);
+                actions.failed.push((request, ErrorCode::QueueFull));
             }
         });
     }

@@ -11,7 +11,7 @@ const QUIET_TIME: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct OverloadLog {
-    /// Whether a full queue has rejected a request, or one has expired in an overloaded queue.
+    /// Whether the queue has rejected a request, or one has expired in an overloaded queue.
     pub(super) has_loss: bool,
     last_loss: Option<Instant>,
 }

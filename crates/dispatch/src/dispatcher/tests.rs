@@ -79,6 +79,10 @@ impl Bench {
             max_wait: WAIT,
             batching,
         };
+        Self::of(config)
+    }
+
+    fn of(config: StageConfig) -> Self {
         let metrics = DispatchMetrics::new(&mosec_telemetry::MetricsRegistry::default()).unwrap();
         Self {
             dispatcher: Dispatcher::new(config, &metrics),
@@ -601,4 +605,24 @@ async fn a_waiting_list_expires() {
         outcomes.remove(2).await.unwrap().code,
         ErrorCode::DeadlineExceeded
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_queue_timeout_rejects_clients_in_time_but_neither_jobs_nor_retries() {
+    const TIMEOUT: Duration = Duration::from_millis(200);
+    let mut spec = spec(1, &[], &[&[0]]);
+    spec.stages[0].queue_timeout = Some(TIMEOUT);
+    let mut bench = Bench::of(StageConfig::of(&spec, KEY, GRACE).unwrap()).with_window(1, 1);
+    let _running = bench.submit();
+    let ((mut job, _job), (mut retry, _retry)) = (bench.request(), bench.request());
+    (job.class.is_job, retry.losses) = (true, 1);
+    bench.dispatcher.submit(job);
+    bench.dispatcher.submit(retry);
+    for _ in 0..5 {
+        tokio::time::sleep(Duration::from_millis(7)).await;
+        let start = Instant::now();
+        assert_eq!(bench.submit().await.unwrap().code, ErrorCode::QueueFull);
+        assert!((TIMEOUT..=TIMEOUT * 11 / 10).contains(&start.elapsed()));
+    }
+    assert_eq!((bench.dispatcher.queued(), bench.target.sizes()), (2, vec![1]));
 }

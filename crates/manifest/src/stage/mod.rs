@@ -88,7 +88,7 @@ fn read_program(reader: &mut Reader, fields: &Fields<'_>) -> StageSpec {
             reader.reject(fields, &only_for("worker"), problem);
             if !fields.contains("max_concurrency") {
                 let problem = "needs the capacity of the engine: set `max_concurrency` to the requests that one replica serves well";
-                reader.reject(fields, &["max_replicas"], problem);
+                reader.reject(fields, &["max_replicas", "queue_timeout"], problem);
                 if reader.optional(fields, "fair_keys") == Some(true) {
                     reader.reject(fields, &["fair_keys"], problem);
                 }

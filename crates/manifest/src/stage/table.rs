@@ -265,6 +265,13 @@ pub fn limits() -> Vec<Setting> {
                  the oldest request. An engine also needs `max_concurrency`.",
             )
             .read(|stage, is_on| stage.fair_keys = is_on),
+        Key::time("queue_timeout")
+            .above_zero()
+            .help(
+                "Time in a queue of the stage after which a request gets 429 with `retry-after`. Jobs keep \
+                 waiting. An engine also needs `max_concurrency`.",
+            )
+            .read(|stage, time| stage.queue_timeout = Some(time)),
         Key::count("max_requests")
             .help("Number of requests after which a worker process is replaced.")
             .read(|stage, count| stage.max_requests = Some(count)),

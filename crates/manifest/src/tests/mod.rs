@@ -63,6 +63,7 @@ fn defaults_are_those_of_mosec() {
         preload: false,
         private_directory: false,
         fair_keys: false,
+        queue_timeout: None,
         affinity: None,
         max_replicas: None,
         target_load: None,

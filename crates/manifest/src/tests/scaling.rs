@@ -70,6 +70,11 @@ fn errors_name_the_place_and_the_fix() {
             "    fair_keys: true",
             "fair_keys: needs the capacity of the engine",
         ),
+        (
+            ENGINE,
+            "    queue_timeout: 1s",
+            "queue_timeout: needs the capacity of the engine",
+        ),
     ] {
         let found = problems(&format!("{start}{keys}\n")).join("\n");
         assert!(found.contains(expected), "{found}");

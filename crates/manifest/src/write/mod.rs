@@ -103,7 +103,7 @@ fn stage_fields(spec: &PipelineSpec, stage: &StageSpec, has_steps: bool) -> Valu
     if is_set(&fields["calls"]) || spec.has_jobs() {
         fields["timeout"] = format_time(stage.timeout);
     }
-    if stage.max_replicas.is_some() || stage.fair_keys {
+    if stage.max_replicas.is_some() || stage.fair_keys || stage.queue_timeout.is_some() {
         fields["max_concurrency"] = json!(stage.max_concurrency);
     }
     if has_steps {

@@ -70,7 +70,7 @@ pub const FOURTH: Format = Format(4);
 pub const FIFTH: Format = Format(5);
 /// The sixth format. Stages get `private_directory`, and replicas can move without a drain.
 /// The `affinity` of engines gets the value `prefix`.
-/// Stages also get `fair_keys`, and keys get `tokens`.
+/// Stages also get `fair_keys` and `queue_timeout`, and keys get `tokens`.
 pub const SIXTH: Format = Format(6);
 
 impl Default for Format {

@@ -135,6 +135,9 @@ pub struct StageSpec {
     /// Whether a free place goes to the waiting API key with the fewest open requests.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fair_keys: bool,
+    /// Time in a queue of the stage after which a request is rejected.
+    #[serde(default, with = "optional_millis", skip_serializing_if = "Option::is_none")]
+    pub queue_timeout: Option<Duration>,
 }
 
 /// Rule for sending a batch that is not full.
@@ -221,6 +224,7 @@ impl StageSpec {
             preload: false,
             private_directory: false,
             fair_keys: false,
+            queue_timeout: None,
             affinity: None,
         }
     }
@@ -292,6 +296,21 @@ impl StageSpec {
                 "the replicas share their imports, so their `env` may differ only in {VISIBLE_DEVICES}, but it \
                  differs in {}: choose this value by `worker_id`, or remove `preload`",
                 differing.map_or("", String::as_str)
+            )
+        });
+    }
+
+    fn validate_queue_timeout(&self, time: Duration, at: &str, problems: &mut Problems) {
+        if self.max_batch_size == 1 {
+            problems.check(!time.is_zero(), at, || {
+                "expected a time above zero, found 0".into()
+            });
+            return;
+        }
+        problems.check(time > self.max_wait, at, || {
+            format!(
+                "expected more than the {:?} for which a batch may wait, found {time:?}: raise it, or lower `max_wait`",
+                self.max_wait
             )
         });
     }
@@ -404,6 +423,9 @@ impl StageSpec {
             &format!("{at}.start_timeout"),
             || "expected a time above zero, found 0".into(),
         );
+        if let Some(time) = self.queue_timeout {
+            self.validate_queue_timeout(time, &format!("{at}.queue_timeout"), problems);
+        }
         if self.preload {
             self.validate_preload(&format!("{at}.preload"), problems);
         }

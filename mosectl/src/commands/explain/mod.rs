@@ -155,7 +155,9 @@ fn meaning(code: ErrorCode) -> &'static str {
         ErrorCode::DeadlineExceeded => {
             "the response was not ready within the pipeline's timeout, including time in queues"
         }
-        ErrorCode::QueueFull => "the first stage's queue has reached its `capacity`",
+        ErrorCode::QueueFull => {
+            "a queue has reached its `capacity`, or the request has waited for a `queue_timeout`"
+        }
         ErrorCode::NoReplica => {
             "a stage has had no ready replica for several seconds, or its pipeline could not start"
         }

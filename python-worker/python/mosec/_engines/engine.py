@@ -77,6 +77,7 @@ class Engine:
     fair_keys: bool | None
     nodes: int | None
     other_nodes: str | None
+    queue_timeout: str | None
 
     def __post_init__(self) -> None:
         # Programs may compare the texts of these errors. New settings need no check here (ADR 62).
@@ -129,7 +130,7 @@ class Engine:
             self,
             without=("command", "strip"),
             engine=self.command or None,
-            # `max_replicas` and `fair_keys` require this key. Its value is checked when the service starts.
+            # Settings such as `max_replicas` require this key. Its value is checked when the service starts.
             max_concurrency=None if self.max_concurrency is DEFAULT_CONCURRENCY else 1,
         )
         spec["engine"]["start_timeout"] = round(float(self.start_timeout) * 1000)

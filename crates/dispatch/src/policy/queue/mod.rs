@@ -14,6 +14,7 @@ mod homes;
 mod job_share;
 mod lane;
 mod overload;
+mod timeout;
 mod upstream;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -28,6 +29,7 @@ use self::homes::{RecentKeys, Starts};
 use self::job_share::JobShare;
 use self::lane::{Lane, LaneEntry, LaneKey, QueueTicket};
 use self::overload::{Order, Overload};
+pub use self::timeout::QueueTimeout;
 use crate::policy::batch::BatchLimits;
 use crate::request::Request;
 use crate::request::class::QueueClass;
