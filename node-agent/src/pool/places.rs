@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use mosec_dispatch::credit::PrefetchEstimate;
 use mosec_dispatch::places::{self, Places};
+use mosec_dispatch::retry::FailureCause;
 use mosec_dispatch::{BatchOwner, Demand, DispatchedBatch, Request, large};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::retries::return_to_owners;
 use super::worker::Worker;
 use super::worker::batch::QueuedRequest;
 use super::{Pool, PoolState};
@@ -130,6 +132,38 @@ impl Pool {
         });
         self.metrics.queue_requests.sub(displaced.len() as i64);
         displaced
+    }
+
+    /// Returns whether several upstreams may send more requests than workers with connections have places.
+    pub(super) fn has_unshared_connections(&self, state: &PoolState) -> bool {
+        !self.places.is_offered.load(Ordering::Relaxed)
+            && state.ready.first().is_some_and(|worker| worker.has_connections())
+    }
+
+    /// Shares the places again if long connections have followed quick ones, and returns the requests that wait behind them.
+    ///
+    /// The time of a connection counts only at its end, which may take minutes.
+    pub(super) fn notice_long_connections(&self, now: Instant) {
+        let mut state = self.state.lock();
+        let oldest = state.queue.oldest().map(|queued| queued.queued_at);
+        let Some(oldest) = oldest.filter(|_| self.has_unshared_connections(&state)) else {
+            return;
+        };
+        {
+            let mut prefetch = self.places.prefetch.lock();
+            if !prefetch.is_refuted_by(now - oldest) {
+                return;
+            }
+            prefetch.distrust();
+        }
+        self.publish_window_of(&state);
+        let shares_places = self.shares_places();
+        let unplaced = state
+            .queue
+            .extract(|queued| shares_places && self.may_return(&queued.request, &*queued.owner));
+        self.metrics.queue_requests.sub(unplaced.len() as i64);
+        drop(state);
+        return_to_owners(unplaced, FailureCause::NoPlace);
     }
 
     /// Returns false if a request has no other replica, or would lose the next place too while it travels.

@@ -122,6 +122,7 @@ impl Pool {
             if let Some(pool) = pool.upgrade() {
                 pool.state.lock().timer_due.take_if(|at| *at == due);
                 pool.remove_expired(Instant::now());
+                pool.notice_long_connections(Instant::now());
                 pool.reject_overdue(Instant::now());
                 pool.send_queue();
             }
@@ -211,8 +212,9 @@ impl Pool {
         }
         if let Some(timeout) = self.queue_timeout {
             self.send_queue_at(Instant::now() + timeout.check_interval(), state);
-        } else if state.queue.was_overloaded() {
-            // Requests that are passed over keep the credits of their upstreams until they are removed.
+        } else if state.queue.was_overloaded() || self.has_unshared_connections(state) {
+            // Requests that are passed over keep the credits of their upstreams until they are removed. Those behind long
+            // connections have to move.
             self.send_queue_at(Instant::now() + EXPIRY_CHECK_INTERVAL, state);
         }
         let limits = BatchLimits {

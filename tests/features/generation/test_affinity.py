@@ -9,7 +9,7 @@ from statistics import mean
 
 import pytest
 from counting_model import CountingModel
-from kit import Cluster, read_metric, wait_until
+from kit import Cluster, fetch_text, read_metric, wait_until
 from support import APP, PIPELINE, Stream, deploy, llama_stage, ready_replicas
 
 THREE_REPLICAS = {"replicas": 3, "spread": {"by": "node"}}
@@ -105,3 +105,26 @@ def test_sessions_move_if_replicas_are_full_dead_or_new(cluster: Cluster, releas
     cluster.mosectl("scale", PIPELINE, "app=4")
     after = wait_for_agreement(cluster, 4)
     assert moved_share(before, after) <= MAX_MOVED
+
+
+def test_a_long_request_after_quick_ones_does_not_block_another_gateway(cluster: Cluster, tmp_path: Path) -> None:
+    stage = {"name": "add", "engine": "python engine.py 0 127.0.0.1 0 {port}", "env": {"RANKS": "1", "STATE": tmp_path}}
+    stage |= {"replicas": 2, "spread": {"by": "node"}, "max_concurrency": 1, "affinity": "header:x-session"}
+    source = Path(__file__).with_name("ranks")
+    cluster.deploy({"pipeline": PIPELINE, "source": source, "stages": [stage], "routes": [{"path": "/v1"}]})
+
+    def add(gateway: int, number: int) -> int:
+        return int(fetch_text(f"{cluster.urls[gateway]}/v1/completions", b"%d" % number, {"x-session": "a"}))
+
+    # Gateways now send requests without asking for a place.
+    assert [add(number % 2, number) for number in range(100)] == list(range(1, 101))
+    (hold := tmp_path / "hold").touch()
+    with ThreadPoolExecutor(1) as threads:
+        try:
+            wait_until(lambda: all(map(is_idle, cluster.urls)), "earlier requests have ended")
+            held = threads.submit(add, 0, -1)
+            wait_until((tmp_path / "held").exists, "a held request")
+            assert add(1, 1) == 2
+        finally:
+            hold.unlink()
+        assert held.result() == 0

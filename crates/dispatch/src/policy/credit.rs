@@ -101,6 +101,17 @@ impl PrefetchEstimate {
         self.prefetched > 0 && self.samples >= MIN_PACE_SAMPLES
     }
 
+    /// Returns whether a request has waited at the node for far longer than prefetching explains.
+    pub fn is_refuted_by(&self, waited: Duration) -> bool {
+        let usual = Duration::from_secs_f64(self.batch_time.max(0.0));
+        self.needs_prefetching() && waited > slow_after(Some(usual)).max(MAX_PREFETCHED_TIME)
+    }
+
+    /// Needs as many further batches as at the start before it asks for prefetching again.
+    pub fn distrust(&mut self) {
+        self.samples = 0.0;
+    }
+
     pub fn link_time(&self) -> Duration {
         Duration::from_secs_f64(self.link_time.max(0.0))
     }
