@@ -51,6 +51,7 @@ impl PrefixTable {
             if self.entries.len() >= MAX_ENTRIES && !self.entries.contains_key(&block.hash) {
                 break;
             }
+            self.make_room();
             let entry = self.entries.entry(block.hash).or_default();
             entry.requests += 1;
             entry.add_branch(prompt, index + 1);
@@ -65,6 +66,21 @@ impl PrefixTable {
     #[cfg(test)]
     pub(super) fn entries(&self) -> usize {
         self.entries.len()
+    }
+
+    #[cfg(test)]
+    pub(super) fn capacity(&self) -> usize {
+        self.entries.capacity()
+    }
+
+    /// Replaces a full map. The marks of removed entries also fill it, and it would then double beyond [`MAX_ENTRIES`].
+    fn make_room(&mut self) {
+        let count = self.entries.len();
+        if count == self.entries.capacity() && count < MAX_ENTRIES {
+            let larger = HashMap::with_capacity((2 * count).min(MAX_ENTRIES));
+            let full = std::mem::replace(&mut self.entries, larger);
+            self.entries.extend(full);
+        }
     }
 
     fn count_request(&mut self) {

@@ -271,6 +271,7 @@ fn measure_the_memory_for_a_million_prompts() {
         };
         black_box(key(&gateway, &chat(&messages[..count])));
         most_entries = most_entries.max(gateway.0.lock().entries());
+        assert!(gateway.0.lock().capacity() < 2 * MAX_ENTRIES);
         if number % 200_000 == 0 || number == 10_000 {
             let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
             let memory = status.lines().find(|line| line.starts_with("VmRSS"));
