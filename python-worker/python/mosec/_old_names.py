@@ -41,9 +41,11 @@ _NAMES = {
         "_responses.encoder:ResponseEncoder",
     ],
     "mosec._independent.connection": [
+        "_batching.forward:CLEAN_UP_SECONDS",
         "_independent.listener:serve_requests",
         "_responses.encoder:ResponseEncoder",
         "wants_single=_requests.typed:is_single",
+        "worker:INGRESS",
     ],
     "mosec._independent.independent": ["_batching.forward:Forward", "runner"],
     "mosec._independent.steps": ["_responses.complete:to_response"],
