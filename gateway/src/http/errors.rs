@@ -192,10 +192,7 @@ impl RequestError {
         } else if let Some(remedy) = hint::of_limit(code, route).or(cause.map(Into::into)) {
             hint::add(&mut response, &remedy);
         }
-        // Without the setting, the response stays that of MOSEC.
-        if code == ErrorCode::QueueFull && route.queue_timeout().is_some() {
-            response.headers_mut().insert(RETRY_AFTER, RETRY_AFTER_SECONDS);
-        }
+        add_retry_after(code, route, response.headers_mut());
         if self.expired_in_queue {
             response
                 .headers_mut()
@@ -213,6 +210,13 @@ impl RequestError {
             }
         };
         Reply::failed(response, Failure::Error { code, may_have_run })
+    }
+}
+
+/// Adds `retry-after` to a rejection by the queues of a route with `queue_timeout`. Other routes keep MOSEC's response.
+pub(crate) fn add_retry_after(code: ErrorCode, route: &Route, headers: &mut HeaderMap) {
+    if code == ErrorCode::QueueFull && route.queue_timeout().is_some() {
+        headers.insert(RETRY_AFTER, RETRY_AFTER_SECONDS);
     }
 }
 

@@ -19,7 +19,7 @@ use super::upgrade::connect_upgraded;
 use super::worker::{error as worker_error, websocket};
 use crate::access_log;
 use crate::http::connection_headers::remove_connection_headers;
-use crate::http::errors::{ErrorFormat, RequestError};
+use crate::http::errors::{ErrorFormat, RequestError, add_retry_after};
 use crate::http::reply::{Failure, Reply};
 use crate::http::response::HttpResponse;
 use crate::http::response_body::ResponseBody;
@@ -42,9 +42,12 @@ pub(super) async fn finish(
     let status = responded.response.status();
     let job = request.sender.job.as_ref();
     let shared_error = job.and_then(|_| worker_error::take_shared(&mut responded.response));
+    let code = match route.is_engine() {
+        true => None,
+        false => worker_error::take_code(&mut responded.response),
+    };
     // A worker sends MOSEC's text. Other clients need their own format, and a job needs the cause.
-    if !route.is_engine()
-        && let Some(code) = worker_error::take_code(&mut responded.response)
+    if let Some(code) = code
         && (ErrorFormat::of(route, &head.headers) != ErrorFormat::Text || job.is_some())
     {
         if let Some(job) = &request.sender.job
@@ -60,6 +63,9 @@ pub(super) async fn finish(
         return reply;
     }
     let headers = responded.response.headers_mut();
+    if let Some(code) = code {
+        add_retry_after(code, route, headers);
+    }
     let failure = match status.as_u16() {
         429 | 503 if route.is_engine() => Some(worker_error::ENGINE_OVERLOAD),
         500 if prepared.checks_crash && headers.contains_key(crash_check::RESPONSE_HEADER) => {

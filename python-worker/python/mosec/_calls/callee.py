@@ -213,6 +213,6 @@ def _error(frame: Frame, kind: type[CallError] = CallError, is_final: bool = Fal
     _, code, status, text = frame
     # With the first header, the gateway can convert the text for its client.
     headers = {"mosec-error": str(code)}
-    if status in (429, 503):
+    if status == 503:
         headers |= {"x-should-retry": "false"} if is_final else {"retry-after": "1"}
     return kind(status, text.decode("utf-8", "replace"), headers)
