@@ -16,7 +16,7 @@ from kit import Cluster, Sandbox, fetch, free_port
 
 SCRIPT = Path(__file__).resolve().parents[1] / "services/echo.py"
 SETUPS = ("script", "up", "one member", "three members")
-# Some checks are more frequent for this many seconds after a start.
+# Keeps the work of the start and of the deployment out of the count.
 SETTLING_SECONDS = 15
 
 

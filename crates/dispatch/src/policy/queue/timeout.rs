@@ -28,7 +28,7 @@ impl QueueTimeout {
         (self.0 / CHECKS_PER_TIMEOUT).clamp(MIN_CHECK_INTERVAL, EXPIRY_CHECK_INTERVAL)
     }
 
-    /// Jobs are meant to wait. A retry stays too, because 429 tells a client that its request has not run.
+    /// Jobs are meant to wait. A retry stays too, because 429 means that a request has not run.
     pub fn rejects(self, request: &Request, queued: Instant, now: Instant) -> bool {
         !request.class.is_job && request.losses == 0 && now - queued >= self.0
     }
