@@ -20,7 +20,6 @@ use mosec_types::reach::MAX_UNREACHABLE;
 use mosec_types::recent::Recent;
 use mosec_types::traffic::Counts;
 use mosec_types::{Revision, StageKey};
-use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -228,13 +227,12 @@ async fn report_periodically(
             }
         }
     };
-    let mut interval = tokio::time::interval(REPORT_INTERVAL);
-    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = mosec_tasks::Ticks::new(REPORT_INTERVAL);
     let mut early_reports = MAX_EARLY_REPORTS;
     let mut linked = outages.linked();
     loop {
         tokio::select! {
-            _ = interval.tick() => early_reports = MAX_EARLY_REPORTS.min(early_reports + EARLY_REPORTS_PER_INTERVAL),
+            () = ticks.next() => early_reports = MAX_EARLY_REPORTS.min(early_reports + EARLY_REPORTS_PER_INTERVAL),
             () = gates.version_changed.notified(), if early_reports > 0 => {
                 early_reports -= 1;
                 tokio::time::sleep(REPORT_DELAY).await;

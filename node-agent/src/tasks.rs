@@ -9,11 +9,12 @@ use mosec_dispatch::{Links, Target, TargetId};
 use mosec_os::host::IdleMeter;
 use mosec_provision::code;
 use mosec_provision::secrets::SecretStore;
+use mosec_tasks::Ticks;
 use mosec_telemetry::saturating_i64;
 use mosec_types::peers::Pressure;
 use mosec_types::{StageKey, Topology, recent};
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::agent::Agent;
@@ -122,9 +123,9 @@ impl Agent {
 
     /// Regularly removes old data, updates gauges and compares the replicas of each stage.
     async fn run_maintenance(self) {
-        let mut tick = tokio::time::interval(MAINTENANCE_INTERVAL);
+        let mut ticks = Ticks::new(MAINTENANCE_INTERVAL);
         loop {
-            tick.tick().await;
+            ticks.next().await;
             self.remove_old_data();
             self.update_gauges();
             self.pass_on_pressure();
@@ -148,8 +149,7 @@ impl Agent {
 
     /// Regularly measures the resource usage of workers, for the control plane and the metrics.
     async fn measure_workers(self) {
-        let mut tick = tokio::time::interval(SCHEDULE_STEP);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = Ticks::new(SCHEDULE_STEP);
         let mut schedule = Schedule::default();
         let mut idle = IdleMeter::default();
         let own_cpus = std::thread::available_parallelism().map_or(f64::MAX, |cpus| cpus.get() as f64);
@@ -157,7 +157,7 @@ impl Agent {
         // Processes for which a warning was logged.
         let mut warned = BTreeSet::new();
         loop {
-            tick.tick().await;
+            ticks.next().await;
             if !schedule.is_due(self.active_stages()) {
                 continue;
             }

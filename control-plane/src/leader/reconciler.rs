@@ -39,7 +39,7 @@ impl Reconciler {
                 changed = metrics.changed() => if changed.is_err() { break },
                 changed = self.model.changed() => if changed.is_err() { break },
                 () = self.leadership.wake.notified() => {}
-                () = tokio::time::sleep(TICK) => {}
+                () = mosec_tasks::tick(TICK) => {}
             }
         }
         *self.leadership.leader_state.lock() = None;

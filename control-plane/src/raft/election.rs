@@ -22,7 +22,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use openraft::{BasicNode, Membership, ServerState};
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::MemberId;
@@ -94,10 +94,15 @@ impl ElectionTiming {
         heartbeat / 3
     }
 
-    /// Returns the maximum normal time between two checks, which is a third of the shortest timeout. A longer time
-    /// means that this member was stalled.
+    /// Returns how long a follower needs no check after a leader's message. The next message normally arrives in half this time.
+    fn rest(&self) -> Duration {
+        self.heartbeat * 3
+    }
+
+    /// Returns the maximum normal delay of a check. A longer one means that this member was stalled. Even after a rest, a
+    /// shorter stall ends more than one heartbeat interval before the timeout.
     fn stall_threshold(&self) -> Duration {
-        self.heartbeat * 2
+        self.heartbeat * 2 - Self::check_interval(self.heartbeat)
     }
 }
 
@@ -116,8 +121,8 @@ struct ElectionInput {
 /// Decides when to campaign. Does no I/O.
 #[derive(Debug)]
 struct ElectionTimer {
-    /// Time of the last check.
-    last_check: Instant,
+    /// When the next check is due.
+    next_check: Instant,
     /// Time of the last check that was late because this member was stalled.
     last_stall: Option<Instant>,
     /// Time of the last attempt.
@@ -129,7 +134,7 @@ struct ElectionTimer {
 impl ElectionTimer {
     fn new(now: Instant) -> Self {
         Self {
-            last_check: now,
+            next_check: now,
             last_stall: None,
             last_campaign: None,
             retried_early: false,
@@ -145,8 +150,8 @@ impl ElectionTimer {
             rejection,
             now,
         } = input;
-        let was_stalled = now.saturating_duration_since(self.last_check) > timing.stall_threshold();
-        self.last_check = now;
+        let was_stalled = now.saturating_duration_since(self.next_check) > timing.stall_threshold();
+        self.next_check = now + ElectionTiming::check_interval(timing.heartbeat);
         if leads {
             return false;
         }
@@ -164,6 +169,7 @@ impl ElectionTimer {
             if was_stalled {
                 self.last_stall = Some(now);
             }
+            self.next_check = self.next_check.max(last_contact + timing.rest());
             let quiet_since = self
                 .last_stall
                 .map_or(last_contact, |last_stall| last_stall.max(last_contact));
@@ -189,13 +195,21 @@ pub async fn run(inbox: Inbox, member: MemberId, heartbeat: Duration, stop: Canc
     } = inbox;
     let mut timer = ElectionTimer::new(Instant::now());
     let metrics = raft.metrics();
-    let mut checks = tokio::time::interval(ElectionTiming::check_interval(heartbeat));
-    checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut server = raft.server_metrics();
+    let mut earliest = Instant::now();
     loop {
-        tokio::select! {
-            () = stop.cancelled() => return,
-            _ = checks.tick() => {}
+        let due = async {
+            if server.borrow().state == ServerState::Leader {
+                // A leader needs no checks. An error means that Raft has stopped.
+                let _ = server.wait_for(|it| it.state != ServerState::Leader).await;
+                timer.next_check = Instant::now() + ElectionTiming::check_interval(heartbeat);
+            }
+            sleep_until(timer.next_check.max(earliest)).await;
+        };
+        if stop.run_until_cancelled(due).await.is_none() {
+            return;
         }
+        earliest = Instant::now() + ElectionTiming::check_interval(heartbeat);
         if !recovery.is_in_sync() {
             continue;
         }
@@ -340,6 +354,29 @@ mod tests {
             [600, 660, 960, 1020, 1320, 1380, 1680, 1740, 2040, 2100]
         );
         assert_eq!(campaign_times_after(VoteRejection::MoreRecentLog), [600, 1500]);
+    }
+
+    #[test]
+    fn a_follower_rests_between_messages_and_still_campaigns_in_time() {
+        let start = Instant::now();
+        let (mut timer, mut checks) = (ElectionTimer::new(start), 0);
+        let campaign = loop {
+            let now = timer.next_check;
+            // The leader sends a message every 150 ms, and fails after 3 s.
+            let last_message = ((now - start).as_millis() as u64).min(3000) / 150 * 150;
+            checks += 1;
+            if timer.should_campaign(ElectionInput {
+                timing: ElectionTiming::new(HEARTBEAT, 0, 3),
+                leads: false,
+                last_contact: start + Duration::from_millis(last_message),
+                rejection: None,
+                now,
+            }) {
+                break (now - start).as_millis();
+            }
+        };
+        assert!((3600..3640).contains(&campaign), "{campaign}");
+        assert!(checks <= 22, "{checks}");
     }
 
     #[test]

@@ -73,7 +73,7 @@ pub async fn run<A: DescribeMember>(
     let work = async {
         let mut logged = None;
         loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            mosec_tasks::tick(CHECK_INTERVAL).await;
             let current = handle.model.borrow().format;
             if supported.max <= current || handle.leading_term().is_none() {
                 logged = None;

@@ -233,7 +233,7 @@ fn tls_channel(
 async fn until_unusable(identity: LiveIdentity, member: Certificate) -> io::Error {
     let expiry = async {
         loop {
-            tokio::time::sleep(CLOCK_CHECK_INTERVAL).await;
+            mosec_tasks::tick(CLOCK_CHECK_INTERVAL).await;
             if let Err(problem @ OutOfDate::Expired { .. }) =
                 identity.current().validity().check(SystemTime::now())
             {

@@ -14,8 +14,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use mosec_api::{ClientConfig, ControlClient, IdentitySource, renew_periodically};
 use mosec_control_plane::{
-    BundleLimits, CertificateIssuer, Config as ControlPlaneConfig, ControlPlane, DEFAULT_CERT_TTL,
-    RaftTiming, Security,
+    BundleLimits, CertificateIssuer, Config as ControlPlaneConfig, ControlPlane, DEFAULT_CERT_TTL, Security,
 };
 use mosec_files::durable;
 use mosec_node_agent::{HostResources, host};
@@ -30,12 +29,6 @@ use tokio_util::sync::CancellationToken;
 
 /// Name of all clusters that `mosectl up` starts. Each has its own certificate authority.
 const CLUSTER: &str = "local";
-/// The heartbeat interval is short, so that the only member becomes the leader quickly. Late heartbeats do no harm,
-/// because there is no other member that could replace the leader.
-const RAFT: RaftTiming = RaftTiming {
-    heartbeat: Duration::from_millis(50),
-    snapshot_every: 2000,
-};
 /// Default of `--job-drain`. It is short, because Ctrl-C waits for it.
 const JOB_DRAIN: Duration = Duration::from_secs(3);
 
@@ -159,7 +152,6 @@ impl LocalCluster {
             cert_issuer: Some(CertificateIssuer::new(ca, DEFAULT_CERT_TTL)),
             identity_source: Some(source("control-plane")),
             keyring: options.keyring.clone(),
-            raft: RAFT,
             has_only_local_agents: true,
             // The user who deploys also owns this cluster, so `--max-bundle-size` is the only limit to raise.
             bundles: BundleLimits {

@@ -1,12 +1,16 @@
-//! Starts tokio tasks that share their compiled code (ADR 30).
+//! Starts tokio tasks that share their compiled code (ADR 30). `ticks` lets periodic tasks share their wake-ups.
 //!
 //! Tokio compiles its whole task machinery for each type of future or closure that it runs. These functions put the work
 //! into a box, so that all tasks have the same type. That costs an allocation, so the path of a request calls tokio itself.
+
+mod ticks;
 
 use std::any::Any;
 
 use futures_util::future::BoxFuture;
 use tokio::task::{JoinError, JoinHandle};
+
+pub use self::ticks::{Ticks, align_ticks, tick};
 
 type AnyResult = Box<dyn Any + Send>;
 

@@ -14,7 +14,7 @@ use mosec_tls::http::{Client, SendError, Trust};
 use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::failure;
 use crate::http::errors::ErrorFormat;
@@ -22,7 +22,7 @@ use crate::http::response::HttpResponse;
 use crate::options::webhooks::find_receiver;
 use crate::shared::Shared;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) const HEADER: &str = "mosec-webhook";
 const PAGE: usize = 256;
 /// Limit for the wait for a connection, and again for the call. The store repeats a webhook after 30 s.
@@ -82,7 +82,7 @@ pub(super) async fn run(shared: Arc<Shared>, store: Store) {
             calls.spawn(sender.deliver(shared.clone(), store.clone(), webhook));
         }
         if !has_more {
-            sleep(POLL_INTERVAL).await;
+            mosec_tasks::tick(POLL_INTERVAL).await;
         }
         while calls.try_join_next().is_some() {}
     }

@@ -67,7 +67,7 @@ impl Tls {
     pub(crate) async fn reload_periodically(&self, failures: &IntCounter) {
         let mut changes = ChangeDetector::new(Ok(self.initial.clone()));
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            mosec_tasks::tick(POLL_INTERVAL).await;
             let paths = self.paths.clone();
             let read = move || paths.read().map_err(|error| format!("{error:#}"));
             let Ok(contents) = mosec_tasks::spawn_blocking(read).await else {

@@ -88,14 +88,11 @@ async fn wait_until_different(
     topology: &watch::Receiver<Arc<Topology>>,
     interval: Duration,
 ) {
-    loop {
-        tokio::time::sleep(interval).await;
-        let topology = topology.borrow();
-        let known = topology
-            .node(&node.id)
-            .filter(|known| known.incarnation == node.incarnation);
-        if known.is_some_and(|known| known.capacity != node.capacity || known.build.is_none()) {
-            return;
-        }
+    let differs = |known: &Node| {
+        known.incarnation == node.incarnation && (known.capacity != node.capacity || known.build.is_none())
+    };
+    tokio::time::sleep(interval).await;
+    while !topology.borrow().node(&node.id).is_some_and(differs) {
+        mosec_tasks::tick(interval).await;
     }
 }

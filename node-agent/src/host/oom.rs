@@ -131,7 +131,7 @@ impl CgroupMonitor {
     /// Reads the number of kills, unless another worker's monitor has just done so.
     pub(crate) fn record_kills(&self, now: Instant) {
         let mut kills = self.0.kills.lock();
-        if now.saturating_duration_since(kills.last_read.0) >= CHECK_INTERVAL
+        if now.saturating_duration_since(kills.last_read.0) >= CHECK_INTERVAL * 3 / 4
             && let Some(count) = self.0.files.read_kills()
         {
             kills.record(now, count);

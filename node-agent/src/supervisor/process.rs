@@ -419,7 +419,7 @@ impl Process {
             }
             tokio::select! {
                 status = self.handle.wait() => break status,
-                () = tokio::time::sleep(CHECK_INTERVAL), if self.cgroup.is_some() => {}
+                () = mosec_tasks::tick(CHECK_INTERVAL), if self.cgroup.is_some() => {}
             }
         };
         if let Some(text) = self.guarded.as_ref().and_then(|worker| worker.kill_reason()) {

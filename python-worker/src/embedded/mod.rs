@@ -145,6 +145,7 @@ fn read_config(config: &str) -> anyhow::Result<ServeConfig> {
 fn build_runtime() -> std::io::Result<Runtime> {
     // HTTP needs few threads. Leave the other cores to the workers.
     let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2).min(4));
+    mosec_tasks::align_ticks();
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)
         .thread_name("mosec")

@@ -17,13 +17,13 @@ const LAYERS: &[(&str, &str)] = &[
     ("failures", "types"),
     ("bundle", "types files"),
     ("tls", "types files"),
-    ("link", "types os shm-ring tls"),
+    ("link", "types tasks os shm-ring tls"),
     ("api", "types files tasks tls"),
     ("telemetry", "types tasks os tls"),
     ("jobs", "types files tasks os tls"),
     ("provision", "types files tasks os bundle tls api telemetry"),
     ("scheduler", "types tls"),
-    ("dispatch", "types link telemetry"),
+    ("dispatch", "types tasks link telemetry"),
     (
         "gateway",
         "types files commit tasks os failures tls link api telemetry jobs dispatch",
@@ -45,7 +45,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "programs",
-        "types files commit os bundle tls api telemetry provision scheduler cli mosectl gateway node-agent control-plane",
+        "types files commit tasks os bundle tls api telemetry provision scheduler cli mosectl gateway node-agent control-plane",
     ),
     (
         "python",

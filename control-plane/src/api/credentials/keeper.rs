@@ -55,7 +55,7 @@ async fn follow_trust(api: &Api) {
 async fn keep_log_complete(api: &Api, identity: &LiveIdentity, mut connected: mpsc::Receiver<Certificate>) {
     let mut unrecorded = BTreeMap::new();
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        mosec_tasks::tick(INTERVAL).await;
         while let Ok(certificate) = connected.try_recv() {
             if unrecorded.len() < MAX_IDENTITIES {
                 unrecorded.insert(certificate.key.clone(), CertificateRecord::from(&certificate));

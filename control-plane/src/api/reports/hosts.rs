@@ -26,13 +26,13 @@ pub(crate) async fn run(api: Api) {
     let report = async {
         loop {
             send_report(&api, &api.host.report(), None).await;
-            tokio::time::sleep(REPORT_INTERVAL).await;
+            mosec_tasks::tick(REPORT_INTERVAL).await;
         }
     };
     let update_metrics = async {
         loop {
             api.metrics.set_hosts(survey(&api));
-            tokio::time::sleep(METRICS_INTERVAL).await;
+            mosec_tasks::tick(METRICS_INTERVAL).await;
         }
     };
     let work = async { tokio::join!(report, update_metrics) };

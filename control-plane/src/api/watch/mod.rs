@@ -120,7 +120,7 @@ impl Watcher {
             tokio::select! {
                 () = self.api.shutdown.cancelled() => return Err(shutting_down()),
                 changed = self.changed.changed() => changed.map_err(|_| shutting_down())?,
-                () = tokio::time::sleep(CHECK_INTERVAL) => {
+                () = mosec_tasks::tick(CHECK_INTERVAL) => {
                     if let Some(update) = self.check().await? {
                         return Ok(update);
                     }

@@ -30,7 +30,7 @@ pub async fn finish_changes(handle: RaftHandle, stop: CancellationToken) {
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            () = tokio::time::sleep(FINISH_EVERY) => {}
+            () = mosec_tasks::tick(FINISH_EVERY) => {}
         }
         let goal = {
             let metrics = metrics.borrow_and_update();

@@ -546,8 +546,11 @@ async fn run_timer(dispatcher: Weak<Dispatcher>) {
             }
             None => {
                 // The reference is released once per second, because an idle dispatcher may have been dropped by its owner.
-                let notified = tokio::time::timeout(Duration::from_secs(1), dispatcher.timer.notified());
-                let _ = notified.await;
+                tokio::select! {
+                    biased;
+                    () = dispatcher.timer.notified() => {}
+                    () = mosec_tasks::tick(Duration::from_secs(1)) => {}
+                }
             }
         }
     }

@@ -8,10 +8,11 @@ use mosec_link::frame::{Frame, FrameError};
 use mosec_link::transport::{CloseCode, Connection, FrameReceiver, TunnelListener};
 use mosec_types::NodeId;
 use mosec_types::topology::MAX_PAUSE;
-use tokio::time::MissedTickBehavior;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::Link;
+use super::check_timer::CheckTimer;
 use crate::large::{REQUEST_TUNNEL, RESULT_TUNNEL};
 use crate::outage::Linked;
 use crate::policy::targets::TargetId;
@@ -21,8 +22,6 @@ use crate::target::Target;
 /// Time without any data, or without an acknowledgement, after which a node gets no batches, and its requests run elsewhere if they
 /// can. Agents send four heartbeats in this time. The link itself lasts until [`MAX_PAUSE`], unless the agent has exited.
 const SILENCE_LIMIT: Duration = Duration::from_secs(1);
-/// Interval of the checks for expired requests and for silence.
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A link that is no longer needed closes at the latest after the maximum duration of a request plus this time.
 const CLOSE_MARGIN: Duration = Duration::from_secs(5);
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -97,10 +96,7 @@ async fn receive(
 ) -> LinkError {
     let target: Arc<dyn Target> = link.clone();
     registry.add_link(id, target.clone());
-    let mut check = tokio::time::interval(CHECK_INTERVAL);
-    // If this process was suspended, the missed checks are skipped. Frames that arrived in the meantime are read before
-    // further checks, so that the link does not seem silent.
-    check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut timer = CheckTimer::new();
     let mut silence = Duration::ZERO;
     let mut progress = 0;
     let mut delivery = link.sender.check_delivery();
@@ -111,46 +107,56 @@ async fn receive(
     let mut linked = None;
     loop {
         let frame = tokio::select! {
-            frame = frames.next() => frame,
-            now = check.tick() => {
-                link.cancel_expired(now);
-                if outdated.is_cancelled() && now >= *outdated_since.get_or_insert(now) + HANDOVER_TIME {
-                    if !std::mem::replace(has_drained, true) {
-                        registry.close_windows(id);
-                    } else if link.in_flight() == 0 {
-                        return LinkError::Closed;
-                    }
+            frame = frames.next() => Some(frame),
+            () = timer.due() => None,
+            () = link.resumed.notified(), if timer.is_idle() => None,
+        };
+        if timer.is_idle() || matches!(frame, None | Some(Ok(Some(Frame::Heartbeat)))) {
+            let now = Instant::now();
+            let elapsed = timer.begin_check(now);
+            link.cancel_expired(now);
+            if outdated.is_cancelled() && now >= *outdated_since.get_or_insert(now) + HANDOVER_TIME {
+                if !std::mem::replace(has_drained, true) {
+                    registry.close_windows(id);
+                } else if link.in_flight() == 0 {
+                    return LinkError::Closed;
                 }
-                // A large frame may take longer than the limit to arrive.
-                let previous = std::mem::replace(&mut progress, frames.progress());
-                if progress > previous {
-                    silence = Duration::ZERO;
-                }
-                silence += CHECK_INTERVAL;
-                undelivered = delivery.advance(CHECK_INTERVAL);
-                // An agent that receives nothing ends the link at about this time. After a pause, it would still send.
-                if silence > MAX_PAUSE || undelivered > MAX_PAUSE && silence > SILENCE_LIMIT {
-                    return LinkError::Silent(MAX_PAUSE);
-                }
-                let is_silent = silence.max(undelivered) > SILENCE_LIMIT;
-                link.sender.set_silent(is_silent);
-                if is_silent {
-                    if suspended.is_none() {
-                        tracing::warn!(node = %link.node, "node is silent, and gets no new requests");
-                        suspended = Some(registry.suspend(id, &target));
-                    }
-                    // Each check repeats this, because another node may have become ready.
-                    link.recall_requests();
-                    linked = None;
-                } else {
-                    linked.get_or_insert_with(|| {
-                        let outages = &registry.metrics().outages;
-                        let is_tcp_only = link.sender.is_tcp_only();
-                        Linked::begin(outages, &link.node, is_tcp_only, outdated.is_cancelled())
-                    });
-                }
-                continue;
             }
+            // A large frame may take longer than the limit to arrive.
+            let previous = std::mem::replace(&mut progress, frames.progress());
+            if progress > previous || frame.is_some() {
+                silence = Duration::ZERO;
+            }
+            if frame.is_none() {
+                silence += elapsed;
+            }
+            undelivered = delivery.advance(elapsed);
+            // An agent that receives nothing ends the link at about this time. After a pause, it would still send.
+            if silence > MAX_PAUSE || undelivered > MAX_PAUSE && silence > SILENCE_LIMIT {
+                return LinkError::Silent(MAX_PAUSE);
+            }
+            let is_silent = silence.max(undelivered) > SILENCE_LIMIT;
+            link.sender.set_silent(is_silent);
+            if is_silent {
+                if suspended.is_none() {
+                    tracing::warn!(node = %link.node, "node is silent, and gets no new requests");
+                    suspended = Some(registry.suspend(id, &target));
+                }
+                // Each check repeats this, because another node may have become ready.
+                link.recall_requests();
+                linked = None;
+            } else {
+                linked.get_or_insert_with(|| {
+                    let outages = &registry.metrics().outages;
+                    let is_tcp_only = link.sender.is_tcp_only();
+                    Linked::begin(outages, &link.node, is_tcp_only, outdated.is_cancelled())
+                });
+            }
+            let is_healthy = silence.is_zero() && undelivered.is_zero() && !outdated.is_cancelled();
+            timer.end_check(is_healthy && link.try_rest());
+        }
+        let Some(frame) = frame else {
+            continue;
         };
         silence = Duration::ZERO;
         let responds =

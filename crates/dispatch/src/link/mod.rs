@@ -2,6 +2,7 @@
 //!
 //! [`links`] connects to each node, and [`connection`] passes the frames of the node to its [`Link`].
 
+mod check_timer;
 mod connection;
 pub(crate) mod links;
 mod transfers;
@@ -15,6 +16,7 @@ use mosec_link::{Batch, Demand, Disposition, Item, ItemResponse, Payload};
 use mosec_types::{ErrorCode, NodeId, Span, SpanKind, StageIndex, StageKey};
 use parking_lot::Mutex;
 use prometheus::IntCounter;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::large;
@@ -30,6 +32,8 @@ pub(crate) struct Link {
     /// Whether the node can decode [`Batch::is_movable`].
     moves_lists: bool,
     batches: Mutex<Batches>,
+    /// Notified by the first batch after [`Link::try_rest`].
+    resumed: Notify,
     cancelled_batches: IntCounter,
 }
 
@@ -39,6 +43,7 @@ struct Batches {
     /// Whether a batch was sent since the last check for expired requests.
     has_new: bool,
     open: HashMap<u64, OpenBatch>,
+    is_resting: bool,
     is_closed: bool,
 }
 
@@ -68,6 +73,7 @@ impl Link {
             moves_lists: sender.supports_parts(),
             sender,
             batches: Mutex::default(),
+            resumed: Notify::new(),
             cancelled_batches,
         }
     }
@@ -75,6 +81,13 @@ impl Link {
     /// Returns the number of batches with requests that have no response yet, including requests at later stages.
     fn in_flight(&self) -> usize {
         self.batches.lock().open.len()
+    }
+
+    /// Returns whether the link needs no checks for expired requests until [`Link::resumed`] is notified.
+    fn try_rest(&self) -> bool {
+        let mut batches = self.batches.lock();
+        batches.is_resting = batches.open.is_empty() && !batches.has_new;
+        batches.is_resting
     }
 
     /// Handles responses of the node.
@@ -327,6 +340,9 @@ impl Target for Link {
                 return owner.return_requests(requests, FailureCause::Rejected);
             }
             batches.has_new = true;
+            if std::mem::take(&mut batches.is_resting) {
+                self.resumed.notify_one();
+            }
             let open = OpenBatch {
                 stage,
                 unanswered: requests.len(),

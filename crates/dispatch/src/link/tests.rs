@@ -420,6 +420,34 @@ async fn a_silent_agent_loses_its_link() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_idle_link_notices_silence_and_cancelled_requests_as_soon_as_a_busy_one() {
+    let heartbeat = LinkSettings::default().heartbeat;
+    let (bench, mut agent) = Bench::without_heartbeats(1);
+    let become_idle = async |agent: &Agent| {
+        for _ in 0..8 {
+            tokio::time::sleep(heartbeat).await;
+            agent.send(Frame::Heartbeat);
+        }
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    };
+
+    become_idle(&agent).await;
+    tokio::time::sleep(Duration::from_millis(950)).await;
+    assert!(bench.dispatcher.has_open_window());
+    tokio::time::sleep(Duration::from_millis(150)).await;
+    assert!(!bench.dispatcher.has_open_window());
+
+    become_idle(&agent).await;
+    let outcome = bench.submit(0);
+    agent.batch().await;
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    drop(outcome);
+    let start = Instant::now();
+    assert!(matches!(agent.next().await, Some(Frame::Cancel { .. })));
+    assert!(start.elapsed() <= Duration::from_millis(110));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_silent_agent_keeps_the_requests_that_would_be_lost() {
     let (bench, mut silent) = Bench::without_heartbeats(5);
     let kept = [

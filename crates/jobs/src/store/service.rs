@@ -101,7 +101,7 @@ impl Store {
 
     pub async fn wait_while_idle(&self) {
         while self.is_idle() {
-            sleep(CHECK_INTERVAL).await;
+            mosec_tasks::tick(CHECK_INTERVAL).await;
         }
     }
 

@@ -61,7 +61,7 @@ pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct LinkSettings {
     /// Maximum size of a frame's body.
     pub max_body_bytes: usize,
-    /// Time after which an agent that has sent nothing sends a heartbeat.
+    /// Interval of an agent's heartbeats. It omits those that are due while it writes other frames.
     pub heartbeat: Duration,
     /// Time limit for a new connection until its `Hello` has arrived.
     pub connect_timeout: Duration,

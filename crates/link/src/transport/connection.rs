@@ -463,7 +463,7 @@ pub(super) struct ConnectionParts<R, W> {
     pub(super) writer: W,
     pub(super) quic: Option<quinn::Connection>,
     pub(super) tcp: Arc<LinkTcp>,
-    /// Time without other frames after which a heartbeat is sent. `None` if this end sends no heartbeats.
+    /// Interval of the heartbeats. `None` if this end sends no heartbeats.
     pub(super) heartbeat: Option<Duration>,
     /// Time for the peer to read the last frames and close the connection.
     pub(super) close_grace: Duration,
@@ -590,7 +590,11 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         while self.large.try_join_next().is_some() {}
         let changed = self.queue.changed.notified();
         match self.heartbeat {
-            Some(heartbeat) => timeout(heartbeat, changed).await.is_ok(),
+            Some(heartbeat) => tokio::select! {
+                biased;
+                () = changed => true,
+                () = mosec_tasks::tick(heartbeat) => false,
+            },
             None => {
                 changed.await;
                 true

@@ -9,7 +9,8 @@ use futures_util::future::BoxFuture;
 
 use crate::frame::{Frame, FrameBuffer};
 
-const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// On an idle link, every second heartbeat causes a probe, whose packet also acknowledges that heartbeat.
+const PROBE_INTERVAL: Duration = Duration::from_millis(420);
 /// A probe may take this many round trips before it counts as delayed, because large uploads fill the queues of a slow network.
 const ROUND_TRIPS: u32 = 3;
 
@@ -29,7 +30,7 @@ impl DeliveryCheck {
         }
     }
 
-    /// Returns the time by which an acknowledgement is overdue. Call this once in each `interval`.
+    /// Returns the time by which an acknowledgement is overdue. `interval`: the time since the previous call.
     pub fn advance(&mut self, interval: Duration) -> Duration {
         let Some(quic) = &self.quic else {
             return Duration::ZERO;

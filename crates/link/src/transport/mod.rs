@@ -27,6 +27,7 @@ mod reader;
 mod socket;
 mod tcp;
 mod tcp_fallback;
+mod timer;
 mod tls_stream;
 mod trust;
 mod tunnel;

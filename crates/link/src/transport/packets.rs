@@ -12,11 +12,12 @@ use std::time::Duration;
 
 use mosec_shm_ring::Readable;
 use quinn::udp::{BATCH_SIZE, RecvMeta, Transmit, UdpSocketState};
-use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, ServerConfig, TokioRuntime, UdpPoller};
+use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, ServerConfig, UdpPoller};
 
 use super::loopback::MAX_LOOPBACK_PACKET_BYTES;
 use super::packet_stream::Inbox;
 use super::tcp_fallback::TcpFallbacks;
+use super::timer::LinkRuntime;
 
 /// Time until the next attempt to send if a full socket cannot be watched, for example for lack of file descriptors.
 const RETRY_DELAY: Duration = Duration::from_millis(1);
@@ -29,7 +30,7 @@ pub(super) fn endpoint(
 ) -> io::Result<(Endpoint, Arc<TcpFallbacks>)> {
     let socket = Arc::new(PacketSocket::new(socket)?);
     let fallbacks = socket.fallbacks.clone();
-    let endpoint = Endpoint::new_with_abstract_socket(config, server, socket, Arc::new(TokioRuntime))?;
+    let endpoint = Endpoint::new_with_abstract_socket(config, server, socket, Arc::new(LinkRuntime))?;
     Ok((endpoint, fallbacks))
 }
 

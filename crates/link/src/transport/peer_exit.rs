@@ -7,8 +7,6 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use tokio::time::sleep;
-
 use super::tcp::LinkTcp;
 use super::tcp_fallback::is_fallback;
 
@@ -24,7 +22,7 @@ pub(super) async fn wait(quic: &quinn::Connection, tcp: &LinkTcp, min_silence: D
         silence += CHECK_INTERVAL;
         let peer = quic.remote_address();
         let probe = (silence >= min_silence && !is_fallback(peer)).then(|| send_probe(peer));
-        sleep(CHECK_INTERVAL).await;
+        mosec_tasks::tick(CHECK_INTERVAL).await;
         let previous = std::mem::replace(&mut received, quic.stats().udp_rx.datagrams);
         if received > previous {
             // The packet may have arrived at the start of the interval.

@@ -10,12 +10,13 @@ use std::task::{Context, Poll};
 
 use futures_util::future::BoxFuture;
 use quinn::udp::{RecvMeta, Transmit};
-use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, ServerConfig, TokioRuntime, UdpPoller};
+use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, ServerConfig, UdpPoller};
 
 use super::close_code::{CloseCode, close};
 use super::delay_window::{MAX_WINDOW_BYTES, PACKET_BYTES};
 use super::packet_stream::{Inbox, Outbox, transfer};
 use super::tcp::LinkTcp;
+use super::timer::LinkRuntime;
 use super::tls_stream::TlsConnection;
 
 /// Name of the protocol for TLS. Agents up to release 0.3.0 reject it.
@@ -49,7 +50,7 @@ impl QuicOverTcp {
             .max_udp_payload_size(PACKET_BYTES)
             .map_err(io::Error::other)?;
         let endpoint =
-            Endpoint::new_with_abstract_socket(config, server, socket.clone(), Arc::new(TokioRuntime))?;
+            Endpoint::new_with_abstract_socket(config, server, socket.clone(), Arc::new(LinkRuntime))?;
         let transfer =
             Box::pin(async move { transfer(stream, peer, PACKET_BYTES, &to_quinn, &socket.outbox).await });
         Ok(Self {

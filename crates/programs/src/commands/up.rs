@@ -115,6 +115,7 @@ pub(crate) fn run(args: Args) -> Result {
         keyring,
         traces,
     };
+    mosec_tasks::align_ticks();
     let runtime = tokio::runtime::Runtime::new()?;
     let result = runtime.block_on(serve(&options, temp_dir.is_some()));
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);

@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tokio::time::{Interval, MissedTickBehavior};
+use mosec_tasks::Ticks;
 
 use super::disk;
 use super::eviction::Space;
@@ -24,18 +24,16 @@ pub(crate) fn measure(dir: &Path) -> io::Result<Space> {
 /// Notices when any program uses up the headroom of a disk.
 pub(crate) struct SpaceWatch {
     dir: PathBuf,
-    checks: Interval,
+    checks: Ticks,
     /// The smallest lack of headroom since the last report.
     missing: u64,
 }
 
 impl SpaceWatch {
     pub(crate) fn new(dir: PathBuf) -> Self {
-        let mut checks = tokio::time::interval(CHECK_INTERVAL);
-        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             dir,
-            checks,
+            checks: Ticks::new(CHECK_INTERVAL),
             missing: u64::MAX,
         }
     }
@@ -47,7 +45,7 @@ impl SpaceWatch {
     /// This method is cancel safe.
     pub(crate) async fn shrunk(&mut self) {
         loop {
-            self.checks.tick().await;
+            self.checks.next().await;
             if let Ok(space) = disk::run(&self.dir, measure).await {
                 self.missing = self.missing.min(space.missing());
                 if space.missing() - self.missing > space.negligible() {

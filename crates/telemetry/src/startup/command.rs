@@ -122,6 +122,7 @@ pub fn create_runtime(threads: NonZeroUsize) -> io::Result<Runtime> {
             builder
         }
     };
+    mosec_tasks::align_ticks();
     builder.enable_all().build()
 }
 

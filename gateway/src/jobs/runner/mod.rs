@@ -135,7 +135,7 @@ impl Runner<'_> {
                 .store_down
                 .set(result.is_err().into());
             self.job_store.report.lock().problem = result.as_ref().err().map(|error| with_causes(error));
-            let next = Instant::now() + POLL_INTERVAL;
+            let next = mosec_tasks::tick(POLL_INTERVAL).deadline();
             while Instant::now() < next && timeout_at(next, self.common.store.has_work()).await.is_ok() {
                 // The next poll reports errors.
                 let _ = self.wake_lanes().await;
