@@ -3,6 +3,7 @@
 import itertools
 import json
 import math
+import random
 import time
 import weakref
 from concurrent.futures import ThreadPoolExecutor
@@ -18,6 +19,7 @@ from test_loop import INFERENCE, make_worker, run_batch, run_batches, run_loop
 
 from mosec import Context, Response, ValidationError, errors
 from mosec._batching.batch_loop import BatchLoop
+from mosec._batching.call_times import CallTimes
 from mosec._batching.forward import Forward
 from mosec._batching.groups import PADDING_SHARE, ItemQueue
 from mosec._batching.open_batches import OpenBatches, OpenLimits, OpenRequest
@@ -50,11 +52,18 @@ COSTS_OF_BATCH = st.lists(st.lists(st.integers(0, 40), min_size=1, max_size=12),
 
 
 @settings(derandomize=True, deadline=None)
-@given(st.lists(COSTS_OF_BATCH, max_size=8), st.sets(st.integers(0, 7)), st.integers(1, 9), st.integers(1, 200))
+@given(
+    st.lists(COSTS_OF_BATCH, max_size=8),
+    st.sets(st.integers(0, 7)),
+    st.integers(1, 9),
+    st.integers(1, 200),
+    st.sampled_from([0, 10, math.inf]),
+)
 def test_groups_keep_their_limits_contain_each_item_once_and_serve_short_and_old_requests(
-    arrivals, separate, max_size, max_cost
+    arrivals, separate, max_size, max_cost, call_cost
 ):
-    queue, waiting, short, passed_over = ItemQueue(max_size, max_cost), set(), {}, set()
+    queue = ItemQueue(max_size, max_cost, times=Mock(call_cost=call_cost))
+    waiting, short, passed_over = set(), {}, set()
     queue.separate = dict.fromkeys(separate, max_size)
     for turn in range(len(arrivals) + sum(len(costs) for batch in arrivals for costs in batch)):
         for position, costs in enumerate(arrivals[turn] if turn < len(arrivals) else []):
@@ -76,6 +85,63 @@ def test_groups_keep_their_limits_contain_each_item_once_and_serve_short_and_old
         assert not missed & passed_over
         waiting, passed_over = waiting - set(group), missed
     assert not waiting
+
+
+# The seconds of a call for a padded cost.
+MODELS = {
+    "slow CPU": lambda cost: 0.03 + cost * 1e-3,
+    "fast CPU": lambda cost: 0.004 + cost * 4e-5,
+    "GPU": lambda cost: 0.008 + cost * 4e-6,
+    "GPU that fills up": lambda cost: max(0.01, cost * 1e-5),
+    "constant": lambda _cost: 0.01,
+}
+
+
+def simulate_clients(model, max_cost, times, texts=2000, timeout=600):
+    """Returns the seconds for each text of 32 clients. The measured times have noise and a warm-up."""
+    lengths, noise, queue = random.Random(1), random.Random(2), ItemQueue(64, max_cost, times=times)
+    seconds, answered, group = 0, 0, range(32)
+    for turn in itertools.count():
+        for position in range(len(group)):
+            queue.add((turn, position), [min(256, round(lengths.lognormvariate(3.5, 0.8)))])
+        queue.take(group := queue.next_group())
+        took = model(len(group) * group[-1][0])
+        queue.record_time(group, took * (noise.lognormvariate(0, 0.15) if turn else 5), timeout)
+        seconds, answered = seconds + took, answered + len(group)
+        if answered >= texts:
+            return seconds / answered
+
+
+@pytest.mark.parametrize("name", ["slow CPU", "fast CPU", "GPU"])
+def test_a_high_limit_is_nearly_as_fast_as_the_best_fixed_one(name):
+    best = min(simulate_clients(MODELS[name], 2**exponent, None) for exponent in (8, 9, 10, 12, 14))
+    assert simulate_clients(MODELS[name], 2**14, CallTimes()) <= best * 1.1
+
+
+@pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize("limit", [512, 2**14])
+def test_measured_times_do_not_slow_down_any_model(name, limit):
+    with_times, without = (simulate_clients(MODELS[name], limit, times, 6000) for times in (CallTimes(), None))
+    assert with_times <= without * 1.05
+
+
+@pytest.mark.parametrize("model", [lambda cost: cost * 1e-8, lambda _cost: 1], ids=["quick", "near its timeout"])
+def test_a_forward_that_cannot_gain_keeps_its_groups_from_the_start(model):
+    assert simulate_clients(model, 4096, CallTimes(), timeout=3) == simulate_clients(model, 4096, None)
+
+
+def test_a_worker_keeps_the_times_of_its_calls_between_batches(monkeypatch):
+    calls, clock = [], [time.monotonic()]
+    monkeypatch.setattr("mosec._batching.grouped_batch.time", Mock(monotonic=lambda: clock[0]))
+
+    def forward(texts):
+        clock[0] += 0.001 * len(texts) * max(map(len, texts))
+        return upper(calls)(texts)
+
+    texts = ["a", "b", "c" * 50]
+    worker = make_worker(forward, 8, max_batch_cost=10_000, cost=BY_LENGTH["cost"])
+    run_batches(worker, *[[(BOTH, json.dumps(text).encode()) for text in texts]] * 6)
+    assert calls == [texts] + [texts[:2], texts[2:]] * 5
 
 
 def test_the_cheapest_list_of_a_batch_finishes_first_and_equal_lists_run_in_order():

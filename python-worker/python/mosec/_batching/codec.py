@@ -6,6 +6,7 @@ from types import MethodType
 from typing import Any, Protocol
 
 from mosec._batching import items
+from mosec._batching.call_times import CallTimes
 from mosec._batching.groups import ItemQueue
 from mosec._batching.keys import BatchKeys
 from mosec._batching.open_batches import OpenRequest
@@ -41,6 +42,7 @@ class BatchCodec:
         self._default_deserialize_ipc = MethodType(_DESERIALIZE_IPC, worker)
         self._zero_copy = worker.zero_copy
         self._splits = splits(worker)
+        self._times = None if worker.max_batch_cost is None else CallTimes()
 
     def decode(self, flags: int, data: Any, running: Running) -> Any:
         if flags & INGRESS:
@@ -71,7 +73,7 @@ class BatchCodec:
 
     def create_queue(self, max_size: int) -> ItemQueue:
         """Creates a queue that forms groups by the costs that `split` returns."""
-        return ItemQueue(max_size, self._worker.max_batch_cost or math.inf)
+        return ItemQueue(max_size, self._worker.max_batch_cost or math.inf, times=self._times)
 
     def split(self, request: OpenRequest) -> list[float]:
         """Sets the items of a decoded request and their keys. Returns their costs."""

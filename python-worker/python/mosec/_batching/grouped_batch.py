@@ -190,10 +190,12 @@ class GroupedBatches:
         self._open.begin_turn(numbers)
         started_at = time.monotonic()
         try:
-            return self._loop.forward_group([self._open.requests[key].items[index] for _, key, index in group])
+            results = self._loop.forward_group([self._open.requests[key].items[index] for _, key, index in group])
         finally:
-            self._loop.group_seconds = time.monotonic() - started_at
-            self._open.add_time(numbers, self._timed_key, self._loop.group_seconds)
+            seconds = self._loop.group_seconds = time.monotonic() - started_at
+            self._open.add_time(numbers, self._timed_key, seconds)
+        self._queue.record_time(group, seconds, self._loop.timeout)
+        return results
 
     def _handle_failure(self, group: list[Item], error: BaseException) -> None:
         """Fails the requests of a group, or arranges that its items run again in other groups."""

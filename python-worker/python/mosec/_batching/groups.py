@@ -7,12 +7,14 @@ from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from operator import itemgetter
 
+from mosec._batching.call_times import CallTimes
+
 #: The number of a batch, and the position of a request in it.
 Key = tuple[int, int]
 #: The cost of an item, its request, and its index in this request.
 Item = tuple[float, Key, int]
 
-# Padding that costs about as much as another call of `forward`, as a share of `max_cost`.
+# Maximum padding that one more item may add to a group, as a share of `max_cost`.
 PADDING_SHARE = 1 / 16
 # Limits the search for items that fill a group, as a multiple of its maximum size.
 _MAX_CANDIDATES = 4
@@ -43,12 +45,13 @@ class ItemQueue:
     All items of a group have the same batch key, which is `None` for a worker without keys.
     """
 
-    def __init__(self, max_size: int, max_cost: float, pads: bool = True) -> None:
+    def __init__(self, max_size: int, max_cost: float, pads: bool = True, times: CallTimes | None = None) -> None:
         """The size of a group times its highest cost is at most `max_cost`. An item above this limit runs alone.
 
-        Without `pads`, the limit applies to the sum of the costs.
+        Without `pads`, the limit applies to the sum of the costs. With `times`, groups are smaller if that saves time.
         """
         self._max_size, self._max_cost, self._pads = max_size, max_cost, pads
+        self._times = times
         self._requests: dict[Key, _Request] = {}
         self._is_turn_of_oldest = False
         #: Batches that share no group with others, and the maximum size of their groups.
@@ -101,7 +104,13 @@ class ItemQueue:
         group = _Group(own, max_size, self._max_cost)
         group.fill(other.items[key] for other in others if other.is_short)
         group.fill(other.items[key] for other in others if not other.is_short)
-        return sorted(group.items, key=_cost)
+        items = sorted(group.items, key=_cost)
+        return _trim(items, own[0], self._times.call_cost) if self._times else items
+
+    def record_time(self, group: list[Item], seconds: float, timeout: float) -> None:
+        """Records the duration of a successful call with a result of `next_group`."""
+        if self._times:
+            self._times.add(len(group) * group[-1][0], seconds, timeout)
 
     def take(self, group: list[Item]) -> None:
         """Removes the result of `next_group`."""
@@ -125,6 +134,16 @@ class ItemQueue:
         if self._is_turn_of_oldest:
             return min(requests, key=lambda request: (request.batch, request.rank()))
         return min(requests, key=_Request.rank)
+
+
+def _trim(items: list[Item], kept: Item, call_cost: float) -> list[Item]:
+    """Divides sorted items while this saves more padding than a call costs. Returns the part that has `kept`."""
+    while True:
+        highest = items[-1][0]
+        saved, end = max((count * (highest - item[0]), count) for count, item in enumerate(items, 1))
+        if saved <= call_cost:
+            return items
+        items = items[:end] if kept[0] <= items[end - 1][0] else items[end:]
 
 
 def _first_fit(items: list[Item], room: float) -> list[Item]:
