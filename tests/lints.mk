@@ -14,7 +14,7 @@ check-python: $(VENV)/.test ## run Ruff and mypy
 	$(MYPY)/darwin-tools --platform darwin $(filter crates/provision/%,$(TYPED))
 	MYPYPATH=python-worker/python:tests:tests/support:tests/features $(MYPY)/tools --follow-imports=silent $(TYPED)
 	MYPYPATH=python-worker/python:tests/support $(MYPY)/scripts $(WITHOUT_PACKAGES) \
-	  configs/release/*.py configs/helm/mosec/files/*.py examples/automation/service/*.py bench/support/figures.py bench/support/offline.py bench/calls/*.py \
+	  configs/release/*.py configs/helm/mosec/files/*.py examples/automation/service/*.py bench/support/figures.py bench/support/offline.py bench/support/bare.py bench/calls/*.py \
 	  tests/ecosystem/clients/services/*.py bench/fair_keys/*.py bench/starts/*.py bench/monitoring/*.py bench/builds/*.py bench/overhead/request_cost.py bench/overhead/idle.py
 	MYPYPATH=python-worker/python:tests/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/jobs/*.py bench/report
 	MYPYPATH=python-worker/python:tests/support:bench:bench/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/tensors/*.py bench/tensors/service/*.py
@@ -25,7 +25,7 @@ check-python: $(VENV)/.test ## run Ruff and mypy
 	MYPYPATH=python-worker/python:tests/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/support/offline.py bench/prefixes/*.py bench/prefixes/service/*.py
 	MYPYPATH=python-worker/python:tests/support:tests/environments:bench/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/inference/in_container.py
 	MYPYPATH=python-worker/python:tests/support:bench:bench/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/fleet/*.py bench/fleet/service/*.py
-	MYPYPATH=python-worker/python:tests/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/sockets/*.py bench/sockets/service/*.py
+	MYPYPATH=python-worker/python:tests/support:bench $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/support/bare.py bench/sockets/*.py bench/sockets/service/*.py
 	MYPYPATH=python-worker/python:tests/support $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/support/figures.py bench/fine_tunes/*.py $(addprefix examples/lora/,lora_model.py make_adapters.py server.py)
 	MYPYPATH=python-worker/python $(MYPY)/scripts $(WITHOUT_PACKAGES) examples/tensors/client.py $(addprefix examples/speech/,captions.py realtime_api.py utterances.py)
 	MYPYPATH=python-worker/python:examples $(MYPY)/scripts $(WITHOUT_PACKAGES) --explicit-package-bases --exclude /test_ examples/many_models

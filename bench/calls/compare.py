@@ -1,6 +1,6 @@
 """Compares calls between stages with the handles of Ray Serve, for a chain of three calls and a fan-out of 100.
 
-The chain also runs as three stages without a caller. Exits with 1 if a server or a request fails.
+The chain also runs as three stages without a caller, and as a bare server. Exits with 1 if a server or a request fails.
 """
 
 import argparse
@@ -49,7 +49,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--warm-up", type=int, default=1, help="seconds of load before each measurement")
     options = parser.parse_args()
     pythons = [os.path.realpath(venv / "bin/python") for venv in [options.ray, *options.builds] if venv]
-    for program in ["wrk", "unshare", "ip", *pythons]:
+    for program in ["wrk", "nginx", "unshare", "ip", *pythons]:
         if not shutil.which(program):
             parser.error(f"{program} is missing: install it")
     if len(set(pythons)) > 1:
@@ -76,6 +76,9 @@ def commands(options: argparse.Namespace, pattern: str) -> dict[str, str]:
         servers[f"cluster{suffix}"] = python(venv, ROOT / "bench/support/cluster.py", "{script}")
         if pattern == "chain":
             servers[f"embedded, as stages{suffix}"] = python(venv, ROOT / "bench/calls/stages.py")
+    if pattern == "chain":
+        bare = python(options.builds[0], ROOT / "bench/calls/bare_caller.py")
+        servers |= {"bare": bare, "bare, kept connections": f"{bare} --keep-connections"}
     return servers
 
 

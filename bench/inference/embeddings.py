@@ -15,15 +15,20 @@ import signal
 import statistics
 import sys
 import sysconfig
+import tempfile
 import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor, wait
+from pathlib import Path
 from typing import Any
 
 import numpy
 from figures import log, ratio, spread, table
+from report import wheel
 from run import ROOT, RunningServer, ServerError, Workload
 from sentence_transformers import SentenceTransformer
+
+from mosec._process.allocator import keep_freed_memory
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 CLIENTS = 32
@@ -37,6 +42,15 @@ TOLERANCE = 1e-4
 # The model alone and the peers run with each of these batch sizes, and the best one counts.
 MODEL_BATCH_SIZES = (4, 8)
 PEER_BATCH_SIZES = (1, 8)
+# The variables of each form of our service.
+FORMS = {
+    "embedded": "",
+    "cluster": "",
+    "embedded, limit of 16,384": "MAX_BATCH_COST=16384",
+    "embedded, characters": "MAX_BATCH_COST=1536 COUNT_CHARACTERS=1",
+}
+# The effect of `keep_freed_memory`, for servers that do not call it.
+KEEP_MEMORY = [f"MALLOC_MMAP_THRESHOLD_={31 << 20}", f"MALLOC_TRIM_THRESHOLD_={62 << 20}"]
 SERVICE = Workload("bench/services/embed.py", (CLIENTS,), lambda _: (b'["warm-up"]', None))
 
 
@@ -52,10 +66,13 @@ def main() -> int:
 
     # Servers run until the end, because loading the model takes as long as a measurement.
     with contextlib.ExitStack() as running:
-        servers = [
-            (name, running.enter_context(RunningServer(command, SERVICE)))
-            for name, command in commands(options).items()
-        ]
+        named = commands(options, sys.executable) | peer_commands(options)
+        if options.baseline:
+            directory = Path(running.enter_context(tempfile.TemporaryDirectory()), "venv")
+            python = wheel.combine(options.baseline, directory, "target/models-venv") / "bin/python"
+            named |= {f"{name}, baseline": command for name, command in commands(options, str(python)).items()}
+        servers = [(name, running.enter_context(RunningServer(command, SERVICE))) for name, command in named.items()]
+        keep_freed_memory()  # as our workers do
         model = SentenceTransformer(MODEL)
         warm_up = create_requests("single", seed=options.rounds)[:CLIENTS]
         for _, server in servers:
@@ -132,24 +149,29 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--mosec", metavar="PYTHON", help="Python interpreter with MOSEC from PyPI")
     parser.add_argument("--litserve", metavar="PYTHON", help="Python interpreter with LitServe")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--servers", nargs="+", choices=["embedded", "cluster"], default=["embedded", "cluster"])
+    parser.add_argument("--servers", nargs="+", choices=FORMS, default=list(FORMS))
+    parser.add_argument("--baseline", metavar="VENV", type=Path, help="also run the servers with the wheel in here")
     parser.add_argument("--list-size", type=int, default=BULK_TEXTS, help="texts in the list of the load `queries`")
     parser.add_argument("--model-batch-sizes", type=int, nargs="+", default=MODEL_BATCH_SIZES)
     parser.add_argument("--peer-batch-sizes", type=int, nargs="+", default=PEER_BATCH_SIZES)
     return parser.parse_args()
 
 
-def commands(options: argparse.Namespace) -> dict[str, str]:
-    """Returns the command of each server, with the placeholders of `RunningServer`."""
-    embedded = shlex.join([sys.executable, "{script}", "--address=127.0.0.1", "--port={port}"])
+def commands(options: argparse.Namespace, python: str) -> dict[str, str]:
+    """Returns the command of each of our servers, with the placeholders of `RunningServer`."""
+    embedded = shlex.join([python, "{script}", "--address=127.0.0.1", "--port={port}"])
     if options.load == "threads":
         return {
             "two workers": f"env WORKERS=2 {embedded}",
             "two workers, threads for all processors": f"env WORKERS=2 OMP_NUM_THREADS={all_threads()} {embedded}",
         }
-    cluster = shlex.join([sys.executable, str(ROOT / "bench/support/cluster.py"), "{script}", "--port={port}"])
-    servers = {name: {"embedded": embedded, "cluster": cluster}[name] for name in options.servers}
-    tuning = [f"BATCH_SIZE={CLIENTS}", f"ENCODE_SIZE={min(options.model_batch_sizes)}"]
+    cluster = shlex.join([python, str(ROOT / "bench/support/cluster.py"), "{script}", "--port={port}"])
+    return {name: f"env {FORMS[name]} {cluster if name == 'cluster' else embedded}" for name in options.servers}
+
+
+def peer_commands(options: argparse.Namespace) -> dict[str, str]:
+    servers = {}
+    tuning = [f"BATCH_SIZE={CLIENTS}", f"ENCODE_SIZE={min(options.model_batch_sizes)}", *KEEP_MEMORY]
     for peer in filter(vars(options).get, ["mosec", "litserve"]):
         for size in options.peer_batch_sizes:
             servers[f"{peer}, batches of {size}"] = peer_command(options, peer, f"BATCH_SIZE={size}")

@@ -7,6 +7,7 @@ import itertools
 import json
 import os
 import random
+import runpy
 import shlex
 import signal
 import site
@@ -24,6 +25,7 @@ from offline import leave_network_with_model
 from run import ROOT, RunningServer, ServerError, Workload
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
+ALLOCATOR = ROOT / "python-worker/python/mosec/_process/allocator.py"
 BATCH_SIZE = 8
 # Seconds after which a client leaves. This is also the default timeout of MOSEC and this project.
 PATIENCE = 3
@@ -85,6 +87,8 @@ class Comparison:
     def __init__(self, options: argparse.Namespace) -> None:
         from embeddings import TOLERANCE, paragraphs
         from sentence_transformers import SentenceTransformer
+
+        runpy.run_path(str(ALLOCATOR))["keep_freed_memory"]()  # as our workers do
 
         def is_right(expected: Any, body: bytes) -> bool:
             [vector] = json.loads(body)

@@ -12,7 +12,7 @@ class Case(NamedTuple):
     title: str
     part: str
     column: str
-    # Patterns for the first cell of a row. If several rows match, the highest figure counts.
+    # Patterns for the labels of a row, joined by commas. If several rows match, the highest figure counts.
     script: str | None
     cluster: str | None
     others: dict[str, str]
@@ -35,6 +35,15 @@ def _overload(title: str, settings: str) -> Case:
     return Case(title, "overload", "Load 2", "This project, defaults", None, others)
 
 
+def _fleet(title: str, column: str) -> Case:
+    return Case(f"Two stages on a fleet, {title}", "fleet", column, None, "chain", {"Ray Serve": "chain, Ray Serve.*"})
+
+
+def _prefixes(title: str, suffix: str) -> Case:
+    others = {"SGLang's gateway": f"many-prompts, smg{suffix}", "round robin": "many-prompts, round robin"}
+    return Case(title, "prefixes", "Cached input tokens, %", None, f"many-prompts, prefix{suffix}", others)
+
+
 _CASES = [
     Case(
         "MiniLM, all servers tuned, texts/s",
@@ -46,11 +55,15 @@ _CASES = [
     ),
     _overload("MiniLM at twice its capacity, answers in time/s", "defaults"),
     _overload("The same, with the best queue limit for the others", "(?!defaults).*"),
+    _fleet("share of the capacity", "Rate ÷ capacity"),
+    _fleet("ideal p99 divided by the measured one", "p99, ideal ÷ measured"),
+    _prefixes("Prompt tokens found in simulated caches, %", ""),
+    _prefixes("The same with two gateways", ", two gateways"),
     _hosts("100 bytes", "**100 bytes, connections: 64**"),
     _hosts("1 MiB", "**1,048,576 bytes, connections: 8**"),
     _echo("16 connections", 16),
     _echo("one connection", 1),
-    Case("Empty jobs/s", "jobs-empty", "Jobs/s", "Single jobs", None, {"Celery": "Celery.*"}),
+    Case("Empty jobs/s", "jobs-empty", "Jobs/s", "Single jobs.*", None, {"Celery": "Celery.*"}),
     Case(
         "Seconds to start MiniLM with preloaded imports",
         "starts",
@@ -73,11 +86,13 @@ def summarize(results: Results) -> str:
 
 
 def _medians(text: str, case: Case) -> dict[str, str]:
-    """Returns the case's column by the first cell of each row, or nothing if the text lacks it."""
+    """Returns the case's column by the labels of each row, or nothing if the text lacks it."""
     if case.start not in text or not (found := re.search(r"(?m)(^\|.*\n?)+", text[text.index(case.start) :])):
         return {}
-    head, _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in found[0].splitlines())
-    return {row[0]: row[head.index(case.column)].partition(" ")[0] for row in rows if case.column in head}
+    head, rule, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in found[0].splitlines())
+    if case.column not in head:
+        return {}
+    return {", ".join(row[: rule.count("---")]): row[head.index(case.column)].partition(" ")[0] for row in rows}
 
 
 def _best(medians: dict[str, str], row: str) -> str:

@@ -36,8 +36,8 @@ PARTS = {
     "model": Part(
         f"{_EMBEDDINGS} single --litserve {{models}}/bin/python --mosec {_REFERENCE} "
         "--model-batch-sizes 4 --peer-batch-sizes 1",
-        680,
-        "--rounds 5",
+        560,
+        "--rounds 3",
         "--servers embedded --rounds 1",
     ),
     "overload": Part(
@@ -51,6 +51,12 @@ PARTS = {
         1300,
         "--rounds 3 --seconds 30",
         f"--shapes chain engine websockets jobs --ray-forms capacity-queue {_ONCE}",
+    ),
+    "prefixes": Part(
+        "target/prefixes-venv/bin/python bench/prefixes/compare.py {wheel}",
+        400,
+        "--rounds 3 --workloads chats many-prompts llama",
+        "--rounds 1 --workloads chats --routers prefix smg",
     ),
     "hosts": Part(
         f"{_PYTHON} bench/hosts/compare.py {{wheel}} --mosec target/reference-venv {_RAY}",
@@ -89,14 +95,16 @@ PARTS = {
         f"--rounds 3 --loads 1.25 2 10 --shapes {_SHAPES}",
         "--shapes fixed keys failing --loads 10 --seconds 1",
     ),
+    "overload-ideal": Part(f"{_PYTHON} bench/overload/ideal_engine.py", 10, "--rounds 3", _ONCE),
     "sockets": Part(
-        f"{_TOOLS} bench/sockets/compare.py", 310, "--rounds 3 --seconds 4", "--connections 20 --seconds 1"
+        f"{_TOOLS} bench/sockets/compare.py {{wheel}}", 370, "--rounds 3 --seconds 4", "--connections 20 --seconds 1"
     ),
     "advice": Part(f"{_PYTHON} bench/monitoring/advice.py", 115, smoke="--only long-window"),
     "instructions": Part(f"{_PYTHON} bench/overhead/instructions.py {_PYTHON}", 90, "--rounds 3", "--rounds 1"),
     "generation": Part(f"{_TOOLS} bench/inference/generation.py", 70, "--seconds 40", "--seconds 1 --layers 1"),
     "stages": Part(f"{_RUN} stages events --quick", 55, "--rounds 3 --seconds 2", _ONCE),
     "gateways": Part(f"{_PYTHON} bench/overhead/gateways.py", 65, _THRICE, "--only burst --bursts 1 --gateways 2"),
+    "idle": Part(f"{_PYTHON} bench/overhead/idle.py {{wheel}}", 140, smoke=f"--setups up {_ONCE}"),
     "link": Part(
         f"{_PYTHON} bench/overhead/request_cost.py --mosec {_REFERENCE} {_PYTHON}",
         30,

@@ -7,9 +7,11 @@ from sentence_transformers import SentenceTransformer
 
 from mosec import Server, Worker
 
+COUNTS_CHARACTERS = "COUNT_CHARACTERS" in os.environ
+
 
 class Embed(Worker):
-    max_batch_cost = 512
+    max_batch_cost = int(os.environ.get("MAX_BATCH_COST", "512"))
 
     def __init__(self) -> None:
         self.model = SentenceTransformer("sentence-transformers/all-MiniLM-L6-v2")
@@ -21,6 +23,8 @@ class Embed(Worker):
         return vectors
 
     def cost(self, text: str) -> int:
+        if COUNTS_CHARACTERS:
+            return len(text)
         return len(self.model.tokenizer.encode(text, truncation=True))
 
     def forward(self, texts: list[str]) -> Any:

@@ -8,6 +8,8 @@ import json
 import random
 import resource
 import statistics
+import sys
+import tempfile
 import time
 import zlib
 from pathlib import Path
@@ -16,10 +18,12 @@ from typing import NamedTuple
 import psutil
 from figures import log, spread, table
 from kit import ROOT, TIMEOUT, Cluster, fetch, free_address
+from report import wheel
 from websockets.asyncio.client import ClientConnection, connect
 
 SERVICE = Path(__file__).resolve().with_name("service")
-SERVERS = ("script", "cluster", "fastapi-batched", "fastapi-plain")
+OURS = ("script", "cluster")
+SERVERS = (*OURS, "fastapi-batched", "fastapi-plain", "bare")
 UVICORN = "--loop=uvloop --http=httptools --ws=websockets-sansio --ws-per-message-deflate=false --log-level=warning"
 WARM_UP_SECONDS = 2
 # The memory is sampled before the first period and after each one.
@@ -36,7 +40,8 @@ class Answer(NamedTuple):
 
 class Usage(NamedTuple):
     at: float
-    cpu_seconds: float
+    #: By process.
+    cpu_seconds: list[float]
     mib: float
 
 
@@ -49,6 +54,10 @@ def start(cluster: Cluster, server: str, fastapi: Path) -> str:
         cluster.deploy(SERVICE / "totals.py")
     elif server == "script":
         cluster.spawn(server, "python", SERVICE / "totals.py", f"--address={host}", f"--port={port}")
+    elif server == "bare":
+        cluster.spawn(
+            server, sys.executable, SERVICE / "bare_totals.py", address, env={"PYTHONPATH": ROOT / "bench/support"}
+        )
     else:
         flags = (f"--app-dir={SERVICE}", f"--host={host}", f"--port={port}", *UVICORN.split())
         cluster.spawn(server, fastapi.absolute() / "bin/python", "-m", "uvicorn", "fastapi_totals:app", *flags)
@@ -58,7 +67,7 @@ def start(cluster: Cluster, server: str, fastapi: Path) -> str:
 
 
 def read_usage(processes: list[psutil.Process]) -> Usage:
-    at, seconds = time.monotonic(), sum(sum(process.cpu_times()[:2]) for process in processes)
+    at, seconds = time.monotonic(), [sum(process.cpu_times()[:2]) for process in processes]
     return Usage(at, seconds, sum(process.memory_full_info().pss for process in processes) / 2**20)
 
 
@@ -101,12 +110,29 @@ async def measure(url: str, connections: int, size: int, seconds: float) -> list
         f"  batch {batch:.1f}, p50 {percentiles[49]:.1f} ms, MiB from idle on:",
         *(round(each.mib) for each in [idle, *usage]),
     )
-    cpu = (last.cpu_seconds - first.cpu_seconds) / len(answers) * 1e6
-    return [len(answers) / (last.at - first.at), percentiles[98], cpu, max(each.mib for each in usage)]
+    costs = [(new - old) / len(answers) * 1e6 for old, new in zip(first.cpu_seconds, last.cpu_seconds, strict=True)]
+    log("  µs by process:", *(f"{each.name()} {cost:.0f}" for each, cost in zip(processes, costs, strict=True) if cost))
+    return [len(answers) / (last.at - first.at), percentiles[98], sum(costs), max(each.mib for each in usage)]
+
+
+def compare(builds: dict[Path, Path], milliseconds: float, args: argparse.Namespace) -> None:
+    """Prints a table. `builds`: the directory with the programs of each environment."""
+    cases = [(server, venv) for server in args.servers for venv in list(builds)[: None if server in OURS else 1]]
+    rounds: dict[str, list[list[float]]] = {}
+    for server, venv in cases * args.rounds:
+        name = f"{server}, {venv}" if server in OURS and len(builds) > 1 else server
+        log(f"{name}, model of {milliseconds:g} ms")
+        with Cluster(programs=builds[venv], env={"MODEL_MS": milliseconds, "CONNECTIONS": args.connections}) as cluster:
+            url = start(cluster, server, args.fastapi)
+            rounds.setdefault(name, []).append(asyncio.run(measure(url, args.connections, args.bytes, args.seconds)))
+        gc.collect()
+    rows = ([name, *map(spread, zip(*values, strict=True), STYLES.values())] for name, values in rounds.items())
+    print(table([f"Model of {milliseconds:g} ms", *STYLES], rows), flush=True)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("venvs", nargs="+", type=Path, metavar="VENV", help="environment with a wheel to measure")
     parser.add_argument("--fastapi", type=Path, default=ROOT / "target/reference-venv", help="its environment")
     parser.add_argument("--servers", nargs="+", choices=SERVERS, default=SERVERS)
     parser.add_argument("--connections", type=int, default=1000)
@@ -118,16 +144,14 @@ def main() -> None:
     _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
     gc.disable()  # pauses of the client would count as latency
-    for milliseconds in args.model_ms:
-        rounds: dict[str, list[list[float]]] = {server: [] for server in args.servers}
-        for server in args.servers * args.rounds:
-            log(f"{server}, model of {milliseconds:g} ms")
-            with Cluster(env={"MODEL_MS": milliseconds, "CONNECTIONS": args.connections}) as cluster:
-                url = start(cluster, server, args.fastapi)
-                rounds[server].append(asyncio.run(measure(url, args.connections, args.bytes, args.seconds)))
-            gc.collect()
-        rows = ([name, *map(spread, zip(*values, strict=True), STYLES.values())] for name, values in rounds.items())
-        print(table([f"Model of {milliseconds:g} ms", *STYLES], rows), flush=True)
+    with tempfile.TemporaryDirectory() as directory:
+        # A worker needs wsproto, which the environment of the tests has.
+        builds = {
+            venv: wheel.combine(venv, Path(directory, str(number)), ".venv") / "bin"
+            for number, venv in enumerate(args.venvs)
+        }
+        for milliseconds in args.model_ms:
+            compare(builds, milliseconds, args)
     print(f"All {args.connections:,} connections stayed open, and all answers were correct.")
     print(f"Messages had {args.bytes:,} bytes, and each round took {args.seconds:g} s.")
 

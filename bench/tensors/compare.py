@@ -19,6 +19,7 @@ from figures import log, ratio, spread, table
 from huggingface_hub import hf_hub_download
 from kit import Cluster, Service
 from kit.triton import Triton, perf_analyzer
+from link_floor import encryption_seconds, kernel_seconds
 from report import wheel
 from tritonclient.utils import np_to_triton_dtype
 
@@ -74,7 +75,17 @@ class Target(NamedTuple):
 
 
 @contextlib.contextmanager
-def serve(venv: Path, **env: object) -> Iterator[dict[str, Target]]:
+def serve(venvs: Sequence[Path], **env: object) -> Iterator[dict[str, Target]]:
+    with contextlib.ExitStack() as running:
+        yield {
+            f"{name}, {venv}" if len(venvs) > 1 else name: target
+            for venv in venvs
+            for name, target in running.enter_context(serve_build(venv.absolute(), **env)).items()
+        }
+
+
+@contextlib.contextmanager
+def serve_build(venv: Path, **env: object) -> Iterator[dict[str, Target]]:
     """Runs the wheel in `venv` as a script and as a cluster."""
     with tempfile.TemporaryDirectory() as directory:
         programs = wheel.combine(venv, Path(directory, "venv"), "target/tensors-venv") / "bin"
@@ -111,7 +122,7 @@ def compare(load: str, runs: Mapping[str, Callable[[float], Sample]], options: a
 
 
 def echo(options: argparse.Namespace) -> None:
-    with Triton() as triton, serve(options.venv, BENCH_BATCH_SIZE=options.batch_size) as ours:
+    with Triton() as triton, serve(options.venvs, BENCH_BATCH_SIZE=options.batch_size) as ours:
         triton.add_model("bench", TRITON_ECHO, {"x": ("FP32", [-1, -1])}, {"y": ("FP32", [-1, -1])}, options.batch_size)
         triton.start(*options.triton_flag)
         theirs = Target({"http": triton.http, "grpc": triton.grpc}, {"server": triton.daemons["triton"].pid})
@@ -124,6 +135,16 @@ def echo(options: argparse.Namespace) -> None:
                     target.check(protocol, {"x": x}, "y", x)
                     runs[name] = partial(target.measure, protocol, ("--shape", shape, "--concurrency-range", clients))
                 compare(f"{load}, {label}", runs, options)
+    print_link_floor(options)
+
+
+def print_link_floor(options: argparse.Namespace) -> None:
+    size, rounds = 4 * LOADS["600 kB"][0], range(options.rounds)
+    rows = [
+        ["Encryption", spread(encryption_seconds(size) * 1e6 for _ in rounds)],
+        ["Copies through the kernel", spread(kernel_seconds(size, 1) * 1e6 for _ in rounds)],
+    ]
+    print(table(["600 kB over any encrypted link", "CPU, µs/request"], rows))
 
 
 def onnx(options: argparse.Namespace) -> None:
@@ -143,7 +164,9 @@ def onnx(options: argparse.Namespace) -> None:
         return {"rate": rows / (time.monotonic() - start), "worker": (time.process_time() - cpu) * 1e6 / rows}
 
     runs: dict[str, Callable[[float], Sample]] = {"ONNX Runtime alone": alone}
-    with serve(options.venv, BENCH_ONNX=file, BENCH_BATCH_SIZE=MODEL_BATCH_SIZE, BENCH_THREADS=options.threads) as ours:
+    with serve(
+        options.venvs, BENCH_ONNX=file, BENCH_BATCH_SIZE=MODEL_BATCH_SIZE, BENCH_THREADS=options.threads
+    ) as ours:
         for name, target in ours.items():
             for protocol, label in PROTOCOLS.items():
                 target.check(protocol, batch, "last_hidden_state", session.run(None, batch)[0])
@@ -154,7 +177,7 @@ def onnx(options: argparse.Namespace) -> None:
 def main() -> None:
     parts = {"echo": echo, "onnx": onnx}
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("venv", type=lambda text: Path(text).absolute(), help="environment with the wheel to measure")
+    parser.add_argument("venvs", nargs="+", type=Path, metavar="VENV", help="environment with a wheel to measure")
     parser.add_argument("--parts", nargs="+", choices=parts, default=list(parts))
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=4, help="length of one run")

@@ -62,6 +62,12 @@ def test_the_headline_begins_with_the_model_and_overload_and_has_the_best_of_eac
     assert "| 4 |  | MOSEC 8;" in third
 
 
+def test_the_headline_finds_a_row_by_all_its_labels(results):
+    rows = [["chats", "prefix", 99], ["many-prompts", "prefix", 88], ["many-prompts", "smg", 90]]
+    assert measure(results, "prefixes", table(["Workload", "Router", "Cached input tokens, %"], rows, labels=2))
+    assert "|  | 88 | SGLang's gateway 90; round robin not measured |" in headline.summarize(results)
+
+
 def test_a_figure_has_its_range_unless_the_ends_look_the_same():
     assert spread([3000, 1000, 1100]) == "1,100 (1,000 to 3,000)"
     assert spread([7.01, 7.02], ".1f") == "7.0"
