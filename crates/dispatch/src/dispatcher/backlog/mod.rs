@@ -127,10 +127,15 @@ impl UpstreamBacklog {
 
     /// Describes the requests for nodes that choose among several upstreams.
     pub(crate) fn need(&self, batch_time: Duration, now: Instant) -> Need {
-        let oldest = self.waiting.oldest();
+        let has_only_jobs = self.clients() == 0 && !self.has_returned();
+        // The place will go to a client, which must not pass those of other upstreams with the age of a job.
+        let oldest = if has_only_jobs {
+            self.waiting.oldest()
+        } else {
+            self.waiting.oldest_client()
+        };
         let waited = oldest.map_or(Duration::ZERO, |request| now - request.arrived);
         let has_flood = self.waiting.has_flood(now) || self.clients() > self.capacity / 2;
-        let has_only_jobs = self.clients() == 0 && !self.has_returned();
         // Retries go first, because they have already waited once.
         let head_start = if self.retries.is_empty() {
             Duration::ZERO

@@ -1,14 +1,16 @@
 //! Requests beyond the capacity of a queue, and the credits that they keep.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use mosec_types::{ErrorCode, RequestId};
 
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use crate::dispatcher::Dispatcher;
-use crate::dispatcher::backlog::UpstreamCredit;
-use crate::dispatcher::tests::{Bench, code, echo};
+use crate::dispatcher::backlog::{UpstreamBacklog, UpstreamCredit};
+use crate::dispatcher::tests::{Bench, code, echo, request};
 use crate::policy::queue::EXPIRY_CHECK_INTERVAL;
 use crate::request::Outcome;
 
@@ -155,4 +157,18 @@ async fn searches_follow_the_changes_of_the_queue() {
     assert_eq!(queued(&bench), [false, false, true]);
     bench.dispatcher.close(ErrorCode::Draining);
     assert_eq!(queued(&bench), [false; 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_ask_for_places_with_their_own_age_and_not_that_of_waiting_jobs() {
+    const STEP: Duration = Duration::from_millis(100);
+    let mut backlog = UpstreamBacklog::default();
+    for is_job in [true, false] {
+        let mut request = request(is_job.into(), oneshot::channel::<Outcome>().0);
+        request.class.is_job = is_job;
+        backlog.push(request, Instant::now());
+        tokio::time::sleep(STEP).await;
+        let need = backlog.need(STEP, Instant::now());
+        assert_eq!((need.has_only_jobs, need.waited), (is_job, STEP));
+    }
 }

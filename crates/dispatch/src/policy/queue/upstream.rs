@@ -25,9 +25,16 @@ impl<T: Queued> Queue<T> {
         };
         self.open.is_some()
             || self.was_overloaded()
-            || self.oldest().is_some_and(is_too_long)
+            || self.oldest_client().is_some_and(is_too_long)
             || (self.has_turns && self.client_lane_count() > 1)
             || self.has_gathered_calls()
+    }
+
+    /// Like [`Queue::oldest`], without jobs.
+    pub(crate) fn oldest_client(&self) -> Option<&T> {
+        let fronts = self.lanes.iter().filter_map(|lane| lane.entries.front());
+        let clients = fronts.filter(|entry| !entry.first.request().class.is_job);
+        clients.min_by_key(|entry| entry.ticket).map(|entry| &entry.first)
     }
 
     /// As in [`Demand::group`](mosec_link::Demand::group). It is `None` if the length of the queue overstates its requests.
