@@ -277,7 +277,10 @@ fn apply_flags(spec: &mut PipelineSpec, args: &SpecOptions) -> Result {
     for text in spec.describe_raised_timeouts() {
         print_to_stderr(&format!("note: {text}\n"));
     }
-    for text in spec.describe_narrow_callers() {
+    for text in spec
+        .describe_narrow_callers()
+        .chain(spec.describe_unused_queue_timeouts())
+    {
         print_to_stderr(&format!("warning: {text}\n"));
     }
     for stage in spec.stages_with_unused_timeout() {

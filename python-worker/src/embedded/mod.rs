@@ -131,6 +131,9 @@ fn read_config(config: &str) -> anyhow::Result<ServeConfig> {
     {
         tracing::info!(target: "mosec", "{text}");
     }
+    for text in config.spec.describe_unused_queue_timeouts() {
+        tracing::warn!(target: "mosec", "{text}");
+    }
     for stage in config.spec.stages_with_unused_timeout() {
         let (timeout, limit) = (stage.timeout, config.spec.timeout);
         tracing::warn!(

@@ -52,6 +52,24 @@ impl PipelineSpec {
             .filter(|stage| stage.exceeds_request_timeout(self.timeout))
     }
 
+    /// Describes each stage whose `queue_timeout` is so long that all requests expire before it.
+    pub fn describe_unused_queue_timeouts(&self) -> impl Iterator<Item = String> {
+        let routes = self.routes.iter().map(|route| self.timeout_of(route));
+        // A call may have the whole timeout of its caller.
+        let callers = self.stages.iter().filter(|stage| !stage.calls.is_empty());
+        let longest = routes
+            .chain(callers.map(|caller| caller.timeout))
+            .max()
+            .unwrap_or_default();
+        self.stages.iter().filter_map(move |stage| {
+            let time = stage.queue_timeout.filter(|&time| time >= longest)?;
+            Some(format!(
+                "stage {:?}: queue_timeout {time:?} has no effect, because requests end after {longest:?}: lower it",
+                stage.name
+            ))
+        })
+    }
+
     /// Describes each route that has more time than its pipeline, if calls or jobs may be the reason.
     pub fn describe_raised_timeouts(&self) -> impl Iterator<Item = String> {
         let job_stages = self.job_stages();
@@ -88,6 +106,19 @@ mod tests {
     use crate::spec::tests::spec;
 
     const HOUR: Duration = Duration::from_secs(3600);
+
+    #[test]
+    fn a_queue_timeout_is_unused_only_if_no_route_allows_such_a_wait() {
+        let mut spec = spec();
+        spec.stages[0].queue_timeout = Some(HOUR);
+        let texts = Vec::from_iter(spec.describe_unused_queue_timeouts());
+        assert!(
+            matches!(&texts[..], [text] if text.contains("queue_timeout 3600s has no effect")),
+            "{texts:?}"
+        );
+        spec.routes[0].timeout = Some(2 * HOUR);
+        assert_eq!(spec.describe_unused_queue_timeouts().count(), 0);
+    }
 
     #[test]
     fn a_timeout_that_jobs_of_another_route_have_raised_is_shown_until_the_route_sets_one() {

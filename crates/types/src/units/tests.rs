@@ -56,6 +56,7 @@ fn invalid_and_ambiguous_times_are_rejected_with_the_right_form() {
     }
     for (text, part) in [
         ("30", "such as 30ms or 30s"),
+        ("0.25", "such as 0.25s"),
         ("500us", "whole milliseconds"),
         ("5M", "may also mean months"),
         ("1,5s", "write 1.5 or 1500"),

@@ -47,6 +47,7 @@ pub fn parse_exact_duration(text: &str) -> Result<Duration, String> {
         let text = text.trim();
         return match number.times(1) {
             Some(0) => Ok(Duration::ZERO),
+            _ if text.contains('.') => Err(format!("expected a time with a unit, such as {text}s")),
             _ => Err(format!(
                 "expected a time with a unit, such as {text}ms or {text}s"
             )),
