@@ -62,7 +62,7 @@ COSTS_OF_BATCH = st.lists(st.lists(st.integers(0, 40), min_size=1, max_size=12),
 def test_groups_keep_their_limits_contain_each_item_once_and_serve_short_and_old_requests(
     arrivals, separate, max_size, max_cost, call_cost
 ):
-    queue = ItemQueue(max_size, max_cost, times=Mock(call_cost=call_cost))
+    queue = ItemQueue(max_size, max_cost, times=Mock(call_cost=call_cost, free_padding=0))
     waiting, short, passed_over = set(), {}, set()
     queue.separate = dict.fromkeys(separate, max_size)
     for turn in range(len(arrivals) + sum(len(costs) for batch in arrivals for costs in batch)):
@@ -125,9 +125,31 @@ def test_measured_times_do_not_slow_down_any_model(name, limit):
     assert with_times <= without * 1.05
 
 
-@pytest.mark.parametrize("model", [lambda cost: cost * 1e-8, lambda _cost: 1], ids=["quick", "near its timeout"])
-def test_a_forward_that_cannot_gain_keeps_its_groups_from_the_start(model):
-    assert simulate_clients(model, 4096, CallTimes(), timeout=3) == simulate_clients(model, 4096, None)
+def test_a_quick_forward_keeps_its_groups():
+    def model(cost):
+        return cost * 1e-8
+
+    assert simulate_clients(model, 4096, CallTimes()) == simulate_clients(model, 4096, None)
+
+
+def test_a_slow_forward_with_a_fixed_time_gets_no_smaller_groups_and_soon_whole_batches():
+    def count_calls(times):
+        queue, source, counts = ItemQueue(32, 16384, times=times), random.Random(1), []
+        for number in range(20):
+            waiting = source.randint(8, 32)
+            for position in range(waiting):
+                queue.add((number, position), [min(500, round(source.lognormvariate(4, 1.2)))])
+            counts.append(0)
+            while waiting:
+                queue.take(group := queue.next_group())
+                queue.record_time(group, source.uniform(1, 1.02), timeout=3)
+                waiting -= len(group)
+                counts[-1] += 1
+        return counts
+
+    with_times, without = count_calls(CallTimes()), count_calls(None)
+    assert with_times[:3] == without[:3]
+    assert max(with_times[6:]) == 1 < max(without[6:])
 
 
 def test_a_worker_keeps_the_times_of_its_calls_between_batches(monkeypatch):

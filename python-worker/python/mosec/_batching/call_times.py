@@ -10,6 +10,8 @@ _MAX_CALLS = 32
 _NEW_CALLS = 8
 # Outside `forward`, a call costs the worker and its agent less than this. A quicker model is not worth smaller groups.
 _MIN_CALL_SECONDS = 0.001
+# Only calls that take this long are worth more padding than the default.
+_SLOW_CALL_SECONDS = 0.005
 # Large calls hide the fixed time in their noise, so it counts as at least this share of the quickest call.
 _MIN_FIXED_SHARE = 0.25
 # Even if the first calls are divided for no gain, they add at most this share of the timeout.
@@ -24,6 +26,8 @@ class CallTimes:
         self._count = 0
         #: The cost that takes the fixed time. Infinite if calls with a higher cost take no longer.
         self.call_cost = math.inf
+        #: The padding that is known to take less time than another call.
+        self.free_padding = 0.0
 
     def add(self, padded_cost: float, seconds: float, timeout: float) -> None:
         """`timeout`: the limit for all calls of one batch."""
@@ -44,9 +48,9 @@ class CallTimes:
         slopes = [(second - first) / (high - low) for (low, first), (high, second) in pairs if high > 1.5 * low]
         if len(slopes) < len(self._calls) // 2:
             return
-        if (slope := median(slopes)) <= 0:
-            self.call_cost = math.inf
-            return
+        slope = median(slopes)
         fixed = median(seconds - slope * cost for cost, seconds in self._calls)
         quickest = min(seconds for _, seconds in self._calls)
-        self.call_cost = (max(fixed, quickest * _MIN_FIXED_SHARE) + _MIN_CALL_SECONDS) / slope
+        fixed = max(fixed, quickest * _MIN_FIXED_SHARE) + _MIN_CALL_SECONDS
+        self.call_cost = fixed / slope if slope > 0 else math.inf
+        self.free_padding = self.call_cost if quickest >= _SLOW_CALL_SECONDS else 0.0

@@ -14,7 +14,7 @@ Key = tuple[int, int]
 #: The cost of an item, its request, and its index in this request.
 Item = tuple[float, Key, int]
 
-# Maximum padding that one more item may add to a group, as a share of `max_cost`.
+# Default of the maximum padding that one more item may add to a group, as a share of `max_cost`.
 PADDING_SHARE = 1 / 16
 # Limits the search for items that fill a group, as a multiple of its maximum size.
 _MAX_CANDIDATES = 4
@@ -48,7 +48,7 @@ class ItemQueue:
     def __init__(self, max_size: int, max_cost: float, pads: bool = True, times: CallTimes | None = None) -> None:
         """The size of a group times its highest cost is at most `max_cost`. An item above this limit runs alone.
 
-        Without `pads`, the limit applies to the sum of the costs. With `times`, groups are smaller if that saves time.
+        Without `pads`, the limit applies to the sum of the costs. With `times`, groups follow measured times.
         """
         self._max_size, self._max_cost, self._pads = max_size, max_cost, pads
         self._times = times
@@ -101,7 +101,8 @@ class ItemQueue:
         if not self._pads:
             candidates = [own[0], *(other.items[key][0] for other in others if other is not first)]
             return sorted(_first_fit(candidates, self._max_cost)[:max_size], key=_cost)
-        group = _Group(own, max_size, self._max_cost)
+        max_padding = max(self._max_cost * PADDING_SHARE, self._times.free_padding if self._times else 0)
+        group = _Group(own, max_size, self._max_cost, max_padding)
         group.fill(other.items[key] for other in others if other.is_short)
         group.fill(other.items[key] for other in others if not other.is_short)
         items = sorted(group.items, key=_cost)
@@ -159,9 +160,9 @@ def _first_fit(items: list[Item], room: float) -> list[Item]:
 class _Group:
     """Collects items that need little padding. All lists of items are sorted by cost."""
 
-    def __init__(self, own: list[Item], max_size: int, max_cost: float) -> None:
+    def __init__(self, own: list[Item], max_size: int, max_cost: float, max_padding: float) -> None:
         """Begins with the cheapest items of one request."""
-        self._max_size, self._max_cost, self._max_padding = max_size, max_cost, max_cost * PADDING_SHARE
+        self._max_size, self._max_cost, self._max_padding = max_size, max_cost, max_padding
         #: An ordered set.
         self.items = {own[0]: None}
         self._highest = own[0][0]
