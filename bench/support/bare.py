@@ -98,7 +98,7 @@ def serve(create_protocol: Callable[[], asyncio.Protocol], address: str) -> None
     with contextlib.suppress(KeyboardInterrupt), tempfile.TemporaryDirectory() as directory:
         path, config = f"{directory}/worker.sock", Path(directory, "nginx.conf")
         config.write_text(NGINX.format(socket=path, address=address))
-        listener = socket.create_server(path, family=socket.AF_UNIX)  # type: ignore[arg-type]
+        listener = socket.create_server(path, family=socket.AF_UNIX)
         with subprocess.Popen(["nginx", "-e", "stderr", "-p", directory, "-c", config]) as nginx:
             try:
                 asyncio.run(accept(listener))
