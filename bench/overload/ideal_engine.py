@@ -43,9 +43,9 @@ class Engine:
 
 def steady_share(load: float, seconds: float, seed: int) -> float:
     settled = PATIENCE + PATIENCE / (load - 1)
-    periods = (0, settled), (settled, settled + seconds)
-    requests = numbered_requests()
-    arrivals = deque(due for period in periods for due, _ in poisson(requests, load * CAPACITY, *period, seed))
+    schedule = poisson(numbered_requests(), load * CAPACITY, 0, settled, seed)
+    schedule += poisson(numbered_requests(), load * CAPACITY, settled, settled + seconds, seed)
+    arrivals = deque(due for due, _ in schedule)
     engines = [Engine() for _ in range(REPLICAS)]
     waiting: list[float] = []
     limit, answers = math.inf, 0
