@@ -3,25 +3,27 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 /// Tokio keeps later timers in slots of this length. It wakes up at the start of a slot, and again at each deadline in it.
 const SLOT_MILLIS: u64 = 64;
 
 static ORIGIN: OnceLock<Instant> = OnceLock::new();
 
-/// Lets ticks fall on the starts of slots, if the runtime is created directly after this call.
+/// Sets the origin of all ticks. They fall on the starts of slots if the runtime is created directly after this call.
 pub fn align_ticks() {
     ORIGIN.get_or_init(Instant::now);
 }
 
 /// Waits for the next multiple of `period` in this process. Each is rounded down to 64 ms, so ticks may be that much
 /// closer or further apart.
+///
+/// Without [`align_ticks`], it waits for the whole period, so that simulations with a paused clock are repeatable.
 pub fn tick(period: Duration) -> Sleep {
-    let now = Instant::now();
-    // A paused clock may be behind the origin.
-    let origin = now.min(*ORIGIN.get_or_init(|| now));
-    sleep_until(origin + next_tick(now - origin, period))
+    match ORIGIN.get() {
+        Some(&origin) => sleep_until(origin + next_tick(origin.elapsed(), period)),
+        None => sleep(period),
+    }
 }
 
 /// Like [`tokio::time::Interval`], with the deadlines of [`tick`]. The first tick is immediate, and missed ones are skipped.
