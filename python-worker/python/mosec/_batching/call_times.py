@@ -3,7 +3,7 @@
 import itertools
 import math
 from collections import deque
-from statistics import median
+from collections.abc import Iterable
 
 # The estimate uses this many recent calls, and is renewed after `_NEW_CALLS`.
 _MAX_CALLS = 32
@@ -48,9 +48,15 @@ class CallTimes:
         slopes = [(second - first) / (high - low) for (low, first), (high, second) in pairs if high > 1.5 * low]
         if len(slopes) < len(self._calls) // 2:
             return
-        slope = median(slopes)
-        fixed = median(seconds - slope * cost for cost, seconds in self._calls)
+        slope = _median(slopes)
+        fixed = _median(seconds - slope * cost for cost, seconds in self._calls)
         quickest = min(seconds for _, seconds in self._calls)
         fixed = max(fixed, quickest * _MIN_FIXED_SHARE) + _MIN_CALL_SECONDS
         self.call_cost = fixed / slope if slope > 0 else math.inf
         self.free_padding = self.call_cost if quickest >= _SLOW_CALL_SECONDS else 0.0
+
+
+def _median(values: Iterable[float]) -> float:
+    """Importing `statistics` would slow down the start of every worker, and could hide a user's module of this name."""
+    ordered = sorted(values)
+    return (ordered[(len(ordered) - 1) // 2] + ordered[len(ordered) // 2]) / 2
