@@ -10,6 +10,7 @@ import http.client
 import json
 import pydoc_data.topics
 import random
+import runpy
 import shlex
 import signal
 import statistics
@@ -27,8 +28,6 @@ from figures import log, ratio, spread, table
 from report import wheel
 from run import ROOT, RunningServer, ServerError, Workload
 from sentence_transformers import SentenceTransformer
-
-from mosec._process.allocator import keep_freed_memory
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 CLIENTS = 32
@@ -72,7 +71,7 @@ def main() -> int:
             python = wheel.combine(options.baseline, directory, "target/models-venv") / "bin/python"
             named |= {f"{name}, baseline": command for name, command in commands(options, str(python)).items()}
         servers = [(name, running.enter_context(RunningServer(command, SERVICE))) for name, command in named.items()]
-        keep_freed_memory()  # as our workers do
+        keep_freed_memory()
         model = SentenceTransformer(MODEL)
         warm_up = create_requests("single", seed=options.rounds)[:CLIENTS]
         for _, server in servers:
@@ -100,6 +99,11 @@ def main() -> int:
                 latencies[name] += [seconds for _, seconds in responses]
     print(format_table(rates, latencies))
     return 0
+
+
+def keep_freed_memory() -> None:
+    """Applies the setting of our workers. It comes from the checkout, because this environment may lack the wheel."""
+    runpy.run_path(str(ROOT / "python-worker/python/mosec/_process/allocator.py"))["keep_freed_memory"]()
 
 
 def encode_by_tokens(model: Any, texts: list[str], size: int) -> None:

@@ -7,7 +7,6 @@ import itertools
 import json
 import os
 import random
-import runpy
 import shlex
 import signal
 import site
@@ -25,7 +24,6 @@ from offline import leave_network_with_model
 from run import ROOT, RunningServer, ServerError, Workload
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
-ALLOCATOR = ROOT / "python-worker/python/mosec/_process/allocator.py"
 BATCH_SIZE = 8
 # Seconds after which a client leaves. This is also the default timeout of MOSEC and this project.
 PATIENCE = 3
@@ -85,10 +83,10 @@ def main() -> None:
 
 class Comparison:
     def __init__(self, options: argparse.Namespace) -> None:
-        from embeddings import TOLERANCE, paragraphs
+        from embeddings import TOLERANCE, keep_freed_memory, paragraphs
         from sentence_transformers import SentenceTransformer
 
-        runpy.run_path(str(ALLOCATOR))["keep_freed_memory"]()  # as our workers do
+        keep_freed_memory()
 
         def is_right(expected: Any, body: bytes) -> bool:
             [vector] = json.loads(body)
