@@ -13,15 +13,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::Link;
 use super::check_timer::CheckTimer;
+use super::silence::{SILENCE_LIMIT, Silence};
 use crate::large::{REQUEST_TUNNEL, RESULT_TUNNEL};
 use crate::outage::Linked;
 use crate::policy::targets::TargetId;
 use crate::registry::Registry;
 use crate::target::Target;
 
-/// Time without any data, or without an acknowledgement, after which a node gets no batches, and its requests run elsewhere if they
-/// can. Agents send four heartbeats in this time. The link itself lasts until [`MAX_PAUSE`], unless the agent has exited.
-const SILENCE_LIMIT: Duration = Duration::from_secs(1);
 /// A link that is no longer needed closes at the latest after the maximum duration of a request plus this time.
 const CLOSE_MARGIN: Duration = Duration::from_secs(5);
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -97,10 +95,7 @@ async fn receive(
     let target: Arc<dyn Target> = link.clone();
     registry.add_link(id, target.clone());
     let mut timer = CheckTimer::new();
-    let mut silence = Duration::ZERO;
-    let mut progress = 0;
-    let mut delivery = link.sender.check_delivery();
-    let mut undelivered = Duration::ZERO;
+    let mut silence = Silence::new(link.sender.check_delivery());
     let mut outdated_since = None;
     // The windows of the node while it is silent.
     let mut suspended = None;
@@ -122,20 +117,14 @@ async fn receive(
                     return LinkError::Closed;
                 }
             }
-            // A large frame may take longer than the limit to arrive.
-            let previous = std::mem::replace(&mut progress, frames.progress());
-            if progress > previous || frame.is_some() {
-                silence = Duration::ZERO;
+            silence.advance(elapsed, frames.progress());
+            if frame.is_some() {
+                silence.on_frame();
             }
-            if frame.is_none() {
-                silence += elapsed;
-            }
-            undelivered = delivery.advance(elapsed);
-            // An agent that receives nothing ends the link at about this time. After a pause, it would still send.
-            if silence > MAX_PAUSE || undelivered > MAX_PAUSE && silence > SILENCE_LIMIT {
+            if silence.ends_link() {
                 return LinkError::Silent(MAX_PAUSE);
             }
-            let is_silent = silence.max(undelivered) > SILENCE_LIMIT;
+            let is_silent = silence.exceeds_limit();
             link.sender.set_silent(is_silent);
             if is_silent {
                 if suspended.is_none() {
@@ -152,15 +141,14 @@ async fn receive(
                     Linked::begin(outages, &link.node, is_tcp_only, outdated.is_cancelled())
                 });
             }
-            let is_healthy = silence.is_zero() && undelivered.is_zero() && !outdated.is_cancelled();
+            let is_healthy = silence.is_zero() && !outdated.is_cancelled();
             timer.end_check(is_healthy && link.try_rest());
         }
         let Some(frame) = frame else {
             continue;
         };
-        silence = Duration::ZERO;
-        let responds =
-            |_: &mut _| matches!(frame, Ok(Some(_))) && undelivered <= SILENCE_LIMIT && !*has_drained;
+        silence.on_frame();
+        let responds = |_: &mut _| matches!(frame, Ok(Some(_))) && !silence.exceeds_limit() && !*has_drained;
         if let Some(windows) = suspended.take_if(responds) {
             tracing::info!(node = %link.node, "node responds again");
             for (stage, window) in windows {

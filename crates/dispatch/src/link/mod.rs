@@ -5,6 +5,7 @@
 mod check_timer;
 mod connection;
 pub(crate) mod links;
+mod silence;
 mod transfers;
 
 use std::collections::{BTreeMap, HashMap};

@@ -510,8 +510,8 @@ impl<T: Queued> Queue<T> {
 }
 
 #[inline]
-fn oldest<T>(lanes: &[Lane<T>]) -> Option<&LaneEntry<T>> {
-    let fronts = lanes.iter().filter_map(|lane| lane.entries.front());
+fn oldest<'a, T>(lanes: impl IntoIterator<Item = &'a Lane<T>>) -> Option<&'a LaneEntry<T>> {
+    let fronts = lanes.into_iter().filter_map(|lane| lane.entries.front());
     fronts.min_by_key(|entry| entry.ticket)
 }
 

@@ -6,7 +6,7 @@ use siphasher::sip::SipHasher13;
 use tokio::time::Instant;
 
 use super::lane::Lane;
-use super::{Queue, Queued};
+use super::{Queue, Queued, oldest};
 
 impl<T: Queued> Queue<T> {
     /// Returns the number of lanes in which clients wait.
@@ -32,9 +32,7 @@ impl<T: Queued> Queue<T> {
 
     /// Like [`Queue::oldest`], without jobs.
     pub(crate) fn oldest_client(&self) -> Option<&T> {
-        let fronts = self.lanes.iter().filter_map(|lane| lane.entries.front());
-        let clients = fronts.filter(|entry| !entry.first.request().class.is_job);
-        clients.min_by_key(|entry| entry.ticket).map(|entry| &entry.first)
+        oldest(self.client_lanes()).map(|entry| &entry.first)
     }
 
     /// As in [`Demand::group`](mosec_link::Demand::group). It is `None` if the length of the queue overstates its requests.
