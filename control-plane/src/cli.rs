@@ -227,8 +227,7 @@ fn run(args: Args) -> anyhow::Result<()> {
     if args.insecure {
         tracing::warn!("encryption and authentication are disabled");
     }
-    mosec_tasks::align_ticks();
-    let runtime = tokio::runtime::Runtime::new()?;
+    let runtime = mosec_tasks::build_runtime(&mut tokio::runtime::Builder::new_multi_thread())?;
     runtime.block_on(async {
         // Bind the port before joining. If the port is in use, the join token remains usable.
         let listen = args.listen;

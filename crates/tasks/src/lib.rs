@@ -10,7 +10,7 @@ use std::any::Any;
 use futures_util::future::BoxFuture;
 use tokio::task::{JoinError, JoinHandle};
 
-pub use self::ticks::{Ticks, align_ticks, tick};
+pub use self::ticks::{Ticks, build_runtime, tick};
 
 type AnyResult = Box<dyn Any + Send>;
 

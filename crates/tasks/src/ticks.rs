@@ -1,8 +1,10 @@
 //! Gives the periodic tasks of a process common deadlines, so that an idle one wakes up rarely (ADR 111).
 
+use std::io;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use tokio::runtime::{Builder, Runtime};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 /// Tokio keeps later timers in slots of this length. It wakes up at the start of a slot, and again at each deadline in it.
@@ -10,15 +12,16 @@ const SLOT_MILLIS: u64 = 64;
 
 static ORIGIN: OnceLock<Instant> = OnceLock::new();
 
-/// Sets the origin of all ticks. They fall on the starts of slots if the runtime is created directly after this call.
-pub fn align_ticks() {
+/// Creates the runtime of a program. Its start is the origin of all ticks, so that they fall on the starts of slots.
+pub fn build_runtime(builder: &mut Builder) -> io::Result<Runtime> {
     ORIGIN.get_or_init(Instant::now);
+    builder.enable_all().build()
 }
 
 /// Waits for the next multiple of `period` in this process. Each is rounded down to 64 ms, so ticks may be that much
 /// closer or further apart.
 ///
-/// Without [`align_ticks`], it waits for the whole period, so that simulations with a paused clock are repeatable.
+/// Without [`build_runtime`], it waits for the whole period, so that simulations with a paused clock are repeatable.
 pub fn tick(period: Duration) -> Sleep {
     match ORIGIN.get() {
         Some(&origin) => sleep_until(origin + next_tick(origin.elapsed(), period)),

@@ -148,12 +148,8 @@ fn read_config(config: &str) -> anyhow::Result<ServeConfig> {
 fn build_runtime() -> std::io::Result<Runtime> {
     // HTTP needs few threads. Leave the other cores to the workers.
     let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2).min(4));
-    mosec_tasks::align_ticks();
-    tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(threads)
-        .thread_name("mosec")
-        .enable_all()
-        .build()
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    mosec_tasks::build_runtime(builder.worker_threads(threads).thread_name("mosec"))
 }
 
 async fn run_server(config: ServeConfig, stop: &StopHandle) -> anyhow::Result<()> {

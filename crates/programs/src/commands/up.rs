@@ -115,8 +115,7 @@ pub(crate) fn run(args: Args) -> Result {
         keyring,
         traces,
     };
-    mosec_tasks::align_ticks();
-    let runtime = tokio::runtime::Runtime::new()?;
+    let runtime = mosec_tasks::build_runtime(&mut tokio::runtime::Builder::new_multi_thread())?;
     let result = runtime.block_on(serve(&options, temp_dir.is_some()));
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     if let Some(dir) = temp_dir {

@@ -122,8 +122,7 @@ pub fn create_runtime(threads: NonZeroUsize) -> io::Result<Runtime> {
             builder
         }
     };
-    mosec_tasks::align_ticks();
-    builder.enable_all().build()
+    mosec_tasks::build_runtime(&mut builder)
 }
 
 #[cfg(test)]
