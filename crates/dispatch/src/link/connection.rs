@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Link;
 use super::check_timer::CheckTimer;
-use super::silence::{SILENCE_LIMIT, Silence};
+use super::silence::{LinkSilence, SILENCE_LIMIT};
 use crate::large::{REQUEST_TUNNEL, RESULT_TUNNEL};
 use crate::outage::Linked;
 use crate::policy::targets::TargetId;
@@ -95,7 +95,7 @@ async fn receive(
     let target: Arc<dyn Target> = link.clone();
     registry.add_link(id, target.clone());
     let mut timer = CheckTimer::new();
-    let mut silence = Silence::new(link.sender.check_delivery());
+    let mut silence = LinkSilence::new(link.sender.check_delivery());
     let mut outdated_since = None;
     // The windows of the node while it is silent.
     let mut suspended = None;

@@ -9,14 +9,14 @@ use mosec_types::topology::MAX_PAUSE;
 /// can. Agents send four heartbeats in this time. The link itself lasts until [`MAX_PAUSE`], unless the agent has exited.
 pub(super) const SILENCE_LIMIT: Duration = Duration::from_secs(1);
 
-pub(super) struct Silence {
+pub(super) struct LinkSilence {
     without_data: Duration,
     undelivered: Duration,
     progress: u64,
     delivery: DeliveryCheck,
 }
 
-impl Silence {
+impl LinkSilence {
     pub(super) fn new(delivery: DeliveryCheck) -> Self {
         Self {
             without_data: Duration::ZERO,
