@@ -31,6 +31,9 @@ mod tasks;
 mod tests;
 mod upstream;
 
+// Only `main.rs` needs this crate. `cargo test` does not build that file, and would report an unused dependency.
+use mosec_commit as _;
+
 pub use agent::Agent;
 pub use cluster::describe::describe_metrics;
 pub use cluster::service::{AgentOptions, Service};
