@@ -14,10 +14,10 @@ FETCH_ADVISORIES = "target/tools-venv/bin/cargo-deny --log-level off fetch db"
 # cores past 90 minutes.
 EXTRA_STEPS = {
     *("install-docker-full", "test-compose", "install-kubernetes", "test-kubernetes"),
-    *("test-portable", "test-recipes", "test-clients", "test-web"),
+    *("test-portable", "test-recipes", "test-clients", "test-web", "test-hosts", "check-macos"),
 }
 # `--all` omits these, because their full forms include them.
-SHORT_STEPS = {"test-compose-short", "test-web-short"}
+SHORT_STEPS = {"test-compose-short", "test-hosts-short", "test-web-short"}
 
 
 def suite(name: str, *after: str, share: int = 40) -> Step:
@@ -88,6 +88,7 @@ STEPS = [
     # Short suites come last. Those that mostly wait fit beside two others.
     Step("test-kubernetes", ".ci/kubernetes", ("test",), share=40),
     suite("test-hosts"),
+    suite("test-hosts-short"),
     suite("test-releases", "old-wheels"),
     # Both steps install the wheel in the same environment.
     suite("test-models", "test-docs"),

@@ -126,6 +126,11 @@ test-hosts: wheel-dev target/seaweedfs-env/.installed $(if $(FULL),target/sandbo
 	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/environments/hosts --ignore=tests/environments/hosts/engines
 	$(if $(FULL),target/engines-venv/bin/$(PYTEST) tests/environments/hosts/engines)
 
+HOST_FAULTS := clocks health model_files/test_copies.py packages/test_damaged_files.py
+
+test-hosts-short: wheel-dev target/seaweedfs-env/.installed $(TOOLS)/.installed ## test hosts without wrong clocks, full disks, copies and damaged files
+	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/environments/hosts $(patsubst %,--ignore=tests/environments/hosts/%,engines $(HOST_FAULTS))
+
 test-recipes: wheel-dev target/recipes-venv/.installed ## deploy the recipes of docs/guides/existing-services.md to empty nodes
 	target/recipes-venv/bin/$(PYTEST) tests/ecosystem/recipes
 

@@ -52,10 +52,11 @@ def test_the_order_does_not_depend_on_extra_steps(steps):
 
 
 @pytest.mark.parametrize(("with_extra", "suffix"), [(False, "-short"), (True, "")])
-def test_each_run_has_one_form_of_compose_and_of_the_web_pages(steps, with_extra, suffix):
+def test_each_run_has_one_form_of_each_suite(steps, with_extra, suffix):
     names = {step.name for step in importlib.import_module("plan").selected_steps(with_extra)}
-    assert {name for name in names if re.match("test-(compose|web)", name)} == {
+    assert {name for name in names if re.match("test-(compose|hosts|web)", name)} == {
         f"test-compose{suffix}",
+        f"test-hosts{suffix}",
         f"test-web{suffix}",
     }
 
