@@ -8,6 +8,7 @@ import contextlib
 import functools
 import http.client
 import json
+import math
 import pydoc_data.topics
 import random
 import runpy
@@ -41,6 +42,8 @@ TOLERANCE = 1e-4
 # The model alone and the peers run with each of these batch sizes, and the best one counts.
 MODEL_BATCH_SIZES = (4, 8)
 PEER_BATCH_SIZES = (1, 8)
+# The model alone also runs with the limit of our service, because short texts gain from larger batches.
+MODEL_BATCH_TOKENS = 512
 # The variables of each form of our service.
 FORMS = {
     "embedded": "",
@@ -89,8 +92,11 @@ def main() -> int:
                 expected = model.encode(texts, batch_size=size)  # sorts the texts by length
                 record(f"model alone, batches of {size}", texts, start)
                 start = time.perf_counter()
-                encode_by_tokens(model, texts, size)
+                encode_by_tokens(model, texts, max_texts=size)
                 record(f"model alone, sorted by tokens, batches of {size}", texts, start)
+            start = time.perf_counter()
+            encode_by_tokens(model, texts, max_tokens=MODEL_BATCH_TOKENS)
+            record(f"model alone, sorted by tokens, batches of {MODEL_BATCH_TOKENS} tokens", texts, start)
             for name, server in servers[number % len(servers) :] + servers[: number % len(servers)]:
                 start = time.perf_counter()
                 responses = send_all(server.port, requests, LIST_CLIENTS if options.load == "lists" else CLIENTS)
@@ -106,11 +112,16 @@ def keep_freed_memory() -> None:
     runpy.run_path(str(ROOT / "python-worker/python/mosec/_process/allocator.py"))["keep_freed_memory"]()
 
 
-def encode_by_tokens(model: Any, texts: list[str], size: int) -> None:
-    """Needs less padding than `encode`, which sorts by characters."""
-    ordered = sorted(texts, key=lambda text: len(model.tokenizer.encode(text, truncation=True)))
-    for start in range(0, len(ordered), size):
-        model.encode(ordered[start : start + size], batch_size=size)
+def encode_by_tokens(model: Any, texts: list[str], max_texts: float = math.inf, max_tokens: float = math.inf) -> None:
+    """Needs less padding than `encode`, which sorts by characters. `max_tokens` includes the padding."""
+    batches: list[list[str]] = []
+    for tokens, text in sorted((len(model.tokenizer.encode(text, truncation=True)), text) for text in texts):
+        if batches and len(batches[-1]) + 1 <= min(max_texts, max_tokens / tokens):
+            batches[-1].append(text)
+        else:
+            batches.append([text])
+    for batch in batches:
+        model.encode(batch, batch_size=len(batch))
 
 
 def compare_queries(servers: list[tuple[str, RunningServer]], model: Any, options: argparse.Namespace) -> str:
