@@ -14,7 +14,6 @@ from tensor_bodies import HEADER, describe, pack, read
 from tensor_service import Caller, Ensemble, Outer, Plain, Scale
 
 from mosec import ClientError, Server
-from mosec._onnx.providers import _find_libraries
 from mosec._tensors.signature import Signature
 from mosec.testing import TestClient
 from mosec.workers import Onnx
@@ -190,7 +189,7 @@ def test_the_onnx_worker_warns_if_a_provider_fails_later(tmp_path: Path, log_rec
     assert "on the CPU, because AzureExecutionProvider has failed" in record.getMessage()
 
 
-def test_deploy_and_status_show_the_warnings_of_a_worker(tmp_path: Path) -> None:
+def test_deploy_and_status_show_the_warnings_of_the_onnx_worker(tmp_path: Path) -> None:
     write_onnx(tmp_path / "a.onnx", "RandomUniformLike")
     stage = {"name": "s", "worker": "mosec.workers:Onnx", "args": {"file": "a.onnx"}, "max_batch_size": 4}
     stage |= {"replicas": 2, "env": {"CUDA_VISIBLE_DEVICES": "0"}}
@@ -208,7 +207,10 @@ def test_deploy_and_status_show_the_warnings_of_a_worker(tmp_path: Path) -> None
         assert len(cluster.status()["pipelines"][0]["replicas"][1]["warnings"]) == 2
 
 
-def test_the_cuda_libraries_of_the_node_and_of_the_pipeline_are_found(tmp_path: Path) -> None:
+def test_the_onnx_worker_finds_the_cuda_libraries_of_the_node_and_of_the_pipeline(tmp_path: Path) -> None:
+    # The newest Python may lack ONNX Runtime, and then runs only the other tests of this file.
+    from mosec._onnx.providers import _find_libraries
+
     names = ["own/nvidia/cudnn/lib/libcudnn.so.9", "node/nvidia/cudnn/lib/libcudnn.so.9"]
     names += ["node/nvidia/cu13/lib/libcublas.so.13", "node/nvidia/cu13/lib/libcublasLt.so.13"]
     for name in names:
