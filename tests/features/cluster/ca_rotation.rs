@@ -91,11 +91,14 @@ mod long {
         end_of_link(old_link).await?;
         load.wait_for_requests(200, TIMEOUT).await?;
         load.stop_and_expect_success().await;
+        // If an upstream learns of the new authority seconds after a node, the node drains their link.
+        let ends = [
+            "replacing a link from before the new certificate authority",
+            "link closed: the node has drained",
+        ];
         for daemon in [&cluster.gateways[0], &cluster.agents["a"]] {
-            assert_contains(
-                &daemon.log(),
-                &["replacing a link from before the new certificate authority"],
-            );
+            let is_replaced = || ends.iter().any(|end| daemon.log().contains(end));
+            wait_until("the old links end", TIMEOUT, is_replaced).await?;
         }
 
         // The old identities are refused, even if they trust the new authority.
