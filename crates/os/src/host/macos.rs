@@ -1,5 +1,6 @@
 //! Asks macOS about processes and files. The modules for Linux describe the functions.
 
+use std::convert::Infallible;
 use std::ffi::{CStr, OsString};
 use std::fs::File;
 use std::io::{self, ErrorKind::Unsupported};
@@ -19,8 +20,9 @@ use super::values::{Access, FileEvent, OwnUsage, Process, TICKS_PER_SECOND, Usag
 /// All process ids are lower.
 const MAX_PIDS: usize = 100_000;
 
-/// Has no values, because macOS does not report when a file is read.
-pub enum DirectoryWatch {}
+/// Has no values, because macOS does not report when a file is read. The private field hides this from callers, whose
+/// code the compiler would report as unreachable.
+pub struct DirectoryWatch(Infallible);
 
 impl DirectoryWatch {
     pub fn open() -> io::Result<Self> {
@@ -28,19 +30,19 @@ impl DirectoryWatch {
     }
 
     pub fn add(&self, _directory: &Path) -> io::Result<i32> {
-        match *self {}
+        match self.0 {}
     }
 
     pub fn remove(&self, _directory: i32) {
-        match *self {}
+        match self.0 {}
     }
 
     pub fn wait(&self, _other: BorrowedFd<'_>) -> io::Result<()> {
-        match *self {}
+        match self.0 {}
     }
 
     pub fn read(&self) -> Vec<FileEvent> {
-        match *self {}
+        match self.0 {}
     }
 }
 
