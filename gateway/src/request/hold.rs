@@ -49,6 +49,7 @@ pub(super) async fn until_active(
     match hold(shared, &gate, &route, request, waiting).await {
         Ok((route, waited)) => {
             guard.disarm();
+            request.sender.was_held = true;
             Ok((route, Some(waited)))
         }
         Err(error) => {

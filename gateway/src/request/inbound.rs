@@ -33,6 +33,8 @@ pub(crate) struct RequestSender {
     pub(super) key: Option<Arc<KnownKey>>,
     /// `None` if a client waits for the response.
     pub(super) job: Option<Arc<JobContext>>,
+    /// Whether the request has waited for the start of its pipeline.
+    pub(super) was_held: bool,
 }
 
 impl RequestSender {
@@ -41,12 +43,16 @@ impl RequestSender {
             peer,
             key: None,
             job: None,
+            was_held: false,
         }
     }
 
     /// Returns the facts by which queues order the request. [`JobContext::attach`] replaces them.
     pub(super) fn queue_class(&self) -> mosec_dispatch::QueueClass {
-        mosec_dispatch::QueueClass::client(self.key.as_deref().map(KnownKey::name))
+        mosec_dispatch::QueueClass {
+            was_held: self.was_held,
+            ..mosec_dispatch::QueueClass::client(self.key.as_deref().map(KnownKey::name))
+        }
     }
 
     /// Returns the name for `ctx.key_name`. A route without keys has none, because it has not checked the scope.

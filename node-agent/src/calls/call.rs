@@ -182,6 +182,7 @@ impl<'a> Call<'a> {
             ..caller.stage
         });
         let end = if dispatcher.is_some_and(|it| !it.has_open_window()) {
+            request.class.was_held = true;
             Some(self.started + caller.spec.start_wait_limit())
         } else {
             caller.callers.backlog_end(request.id)

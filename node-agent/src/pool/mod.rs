@@ -161,7 +161,7 @@ impl Pool {
             utilization: Mutex::default(),
             health: health::PoolHealth::new(stage.affinity.is_some()),
             state: Mutex::new(PoolState {
-                queue: Queue::new(stage.fair_keys),
+                queue: Queue::new(stage.fair_keys).with_timeout(QueueTimeout::of(stage)),
                 ..PoolState::default()
             }),
             this: this.clone(),

@@ -131,14 +131,27 @@ impl Pool {
 
     /// Applies `queue_timeout`. Requests wait this long at a node only if they need a certain replica.
     fn reject_overdue(&self, now: Instant) {
-        let Some(timeout) = self.queue_timeout else {
-            return;
-        };
-        let is_overdue = |queued: &QueuedRequest| timeout.rejects(&queued.request, queued.queued_at, now);
-        let overdue = self.state.lock().queue.extract(is_overdue);
+        let overdue = self
+            .state
+            .lock()
+            .queue
+            .remove_overdue(|queued| now - queued.queued_at);
         self.metrics.queue_requests.sub(overdue.len() as i64);
         for queued in overdue {
             queued.request.fail(ErrorCode::QueueFull);
+        }
+    }
+
+    /// Applies `queue_timeout` to the batches that wait inside a worker, for example behind its other groups.
+    pub(crate) fn reject_overdue_in(&self, worker: &Worker, now: Instant) {
+        // Connections begin at once. Requests that must not run twice stay, because one could start while it is rejected.
+        if let Some(timeout) = self.queue_timeout
+            && !worker.has_connections()
+            && self.may_retry()
+        {
+            for queued in worker.take_overdue(timeout, now) {
+                queued.request.fail(ErrorCode::QueueFull);
+            }
         }
     }
 

@@ -88,6 +88,28 @@ async fn lists_without_a_call_move_to_an_unused_worker_one_at_a_time() {
 }
 
 #[tokio::test]
+async fn a_queue_timeout_rejects_the_batches_for_which_forward_has_not_run() {
+    const TIMEOUT: Duration = Duration::from_secs(1);
+    let (node, mut topology) = (TestNode::new(), topology(1, 16));
+    Arc::make_mut(&mut topology.deployments[0].spec).stages[0].queue_timeout = Some(TIMEOUT);
+    let pool = node.pool_of(&topology, key(1, 0));
+    let (worker, upstream) = (node.add_worker(&pool), Arc::<TestUpstream>::default());
+    let before = Instant::now();
+    let mut lists = ["a", "b", "c"].map(|text| (upstream.send(&pool, 0, &[text]), take_list(&worker)));
+    let mut unread = upstream.send(&pool, 0, &["d"]);
+    worker.report_turn(&lists[1].1, begin(4, 0));
+    worker.report_turn(&lists[0].1, begin(4, 0));
+    pool.reject_overdue_in(&worker.worker, before + TIMEOUT / 2);
+    assert_eq!(try_response(&mut unread[0]), None);
+    pool.reject_overdue_in(&worker.worker, Instant::now() + TIMEOUT);
+    assert_eq!(response_code(&mut unread[0]), ErrorCode::QueueFull);
+    let codes = lists
+        .each_mut()
+        .map(|list| try_response(&mut list.0[0]).map(|it| it.0));
+    assert_eq!(codes, [None, None, Some(ErrorCode::QueueFull)]);
+}
+
+#[tokio::test]
 async fn unused_workers_share_a_batch_of_lists() {
     let (node, pool, first, upstream) = pool_with_worker();
     let second = node.add_worker(&pool);

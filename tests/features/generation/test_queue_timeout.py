@@ -1,12 +1,14 @@
 """Requests that wait for the `queue_timeout` of a busy stage get 429, wherever they wait."""
 
+import functools
 import json
+import re
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from kit import TIMEOUT, Cluster, fetch, wait_until
-from support import APP, GENERATOR, Stream, deploy
+from kit import TIMEOUT, Cluster, fetch, read_metric, wait_until
+from support import APP, GENERATOR, SERVICES, Stream, deploy
 
 LIMIT = {"queue_timeout": "200ms"}
 HOLD = {"worker": "workers:Hold", "timeout": f"{TIMEOUT}s", **LIMIT}
@@ -21,7 +23,8 @@ def url(shared_cluster: Cluster) -> str:
     stages += [HOLD | {"name": "affinity", "affinity": "header:x-tenant"}]
     stages += [{"name": "prepare", "worker": "workers:Prepare", "max_batch_size": 2}]
     stages += [{"name": "caller", "worker": "workers:Relay", "calls": {"callee": "callee"}}, HOLD | {"name": "callee"}]
-    routes = [{"path": f"/{name}", "stages": names} for name, names in ROUTES.items()]
+    stages += [{"name": "gather", "worker": "workers:Gather", "calls": {"callee": "callee"}}]
+    routes = [{"path": f"/{name}", "stages": names} for name, names in (ROUTES | {"gather": ["gather"]}).items()]
     routes += [{"path": "/app", "strip": "/app", "stages": ["app"]}]
     routes += [{"path": "/generator/v1/chat/completions", "stages": ["generator"]}]
     deploy(shared_cluster, *stages, routes=routes)
@@ -32,20 +35,20 @@ def assert_rejected(response) -> None:
     assert (response.status, response.headers["retry-after"]) == (429, "1"), response
 
 
+def post_to(url: str, directory: Path, name: object):
+    body = {"started": str(directory / f"started-{name}"), "until": str(directory / "end"), "max_tokens": 1}
+    return fetch(url, json.dumps(body).encode(), {"x-tenant": "a"})
+
+
 @pytest.mark.parametrize("route", ROUTES)
 def test_requests_for_a_busy_worker_are_rejected_without_running(url: str, route: str, tmp_path: Path) -> None:
-    def post(name: object):
-        body = {"started": str(tmp_path / f"started-{name}"), "until": str(tmp_path / "end"), "max_tokens": 1}
-        return fetch(f"{url}/{route}", json.dumps(body).encode(), {"x-tenant": "a"})
-
+    post = functools.partial(post_to, f"{url}/{route}", tmp_path)
     with ThreadPoolExecutor(9) as threads:
         running = threads.submit(post, "first")
         try:
             wait_until((tmp_path / "started-first").exists, "the first request")
             waiting = {name: threads.submit(post, name) for name in range(8)}
-            # A new worker may get one batch in advance, which no longer is in a queue.
-            wait_until(lambda: sum(each.done() for each in waiting.values()) >= 7, "the rejections")
-            rejected = {name: each.result() for name, each in waiting.items() if each.done()}
+            rejected = {name: each.result() for name, each in waiting.items()}
         finally:
             (tmp_path / "end").touch()
         assert running.result().status == 200
@@ -53,6 +56,43 @@ def test_requests_for_a_busy_worker_are_rejected_without_running(url: str, route
     for name, response in rejected.items():
         assert_rejected(response)
         assert not (tmp_path / f"started-{name}").exists()
+
+
+def test_a_gather_that_has_begun_is_finished(url: str, tmp_path: Path) -> None:
+    post = functools.partial(post_to, f"{url}/gather", tmp_path)
+    with ThreadPoolExecutor(1) as threads:
+        begun = threads.submit(post, "first")
+        try:
+            wait_until((tmp_path / "started-first").exists, "the first call")
+            assert_rejected(post_to(f"{url}/call", tmp_path, "later"))
+        finally:
+            (tmp_path / "end").touch()
+        assert begun.result().status == 200
+
+
+def test_requests_that_were_held_for_a_start_keep_waiting(shared_cluster: Cluster, tmp_path: Path) -> None:
+    pause, routes = tmp_path / "pause", {"/held": ["s"], "/held-later": ["prepare", "s"], "/held-call": ["caller"]}
+    stages = [HOLD | {"name": "s", "args": {"pause": str(pause)}}]
+    stages += [{"name": "prepare", "worker": "workers:Prepare", "max_batch_size": 2}]
+    stages += [{"name": "caller", "worker": "workers:Relay", "calls": {"callee": "s"}}]
+    manifest = {"pipeline": "held", "source": SERVICES, "timeout": f"{TIMEOUT}s", "idle_timeout": "1s"}
+    shared_cluster.deploy(
+        manifest | {"stages": stages, "routes": [{"path": path, "stages": names} for path, names in routes.items()]}
+    )
+    url = shared_cluster.url
+    wait_until(lambda: re.search(r"(?m)^held .*stopped", shared_cluster.mosectl("status")), "the stop")
+    pause.touch()
+    with ThreadPoolExecutor(9) as threads:
+        held = [threads.submit(post_to, url + path, tmp_path, "held") for path in list(routes) * 3]
+        try:
+            wait_until(lambda: read_metric(url, "mosec_gateway_held_requests") == len(held), "all are held")
+            pause.unlink()
+            wait_until((tmp_path / "started-held").exists, "the start")
+            assert_rejected(post_to(f"{url}/held", tmp_path, "new"))
+        finally:
+            pause.unlink(missing_ok=True)
+            (tmp_path / "end").touch()
+        assert [each.result().status for each in held] == [200] * len(held)
 
 
 @pytest.mark.parametrize("stage", ["app", "generator"])

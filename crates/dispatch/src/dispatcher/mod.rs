@@ -496,10 +496,7 @@ impl Dispatcher {
             } else {
                 actions.fail(state.queue.extract(|_| true), ErrorCode::NoReplica);
             }
-            let Some(timeout) = self.config.queue_timeout else {
-                return;
-            };
-            for request in state.queue.extract(|it| timeout.rejects(it, it.arrived, now)) {
+            for request in state.queue.remove_overdue(now) {
                 state.overload_log.has_loss = true;
                 self.metrics.count_rejection(ErrorCode::QueueFull);
                 actions.failed.push((request, ErrorCode::QueueFull));

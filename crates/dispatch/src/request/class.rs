@@ -23,6 +23,8 @@ pub struct QueueClass {
     pub is_repeat: bool,
     /// Whether this is a repeat, and the latest jobs that failed have done so on each replica that they tried.
     pub is_likely_bad: bool,
+    /// Whether the request has waited for a start. `queue_timeout` then does not apply to it.
+    pub was_held: bool,
     pub call: Option<CallClass>,
 }
 
@@ -42,6 +44,7 @@ impl QueueClass {
         is_job: true,
         is_repeat: false,
         is_likely_bad: false,
+        was_held: false,
         call: None,
     };
 
@@ -79,6 +82,7 @@ impl QueueClass {
             is_job,
             is_repeat: repeat.is_some(),
             is_likely_bad: repeat == Some(LIKELY_BAD.as_bytes()),
+            was_held: Fact::Held.is_in(headers),
             call: Fact::Caller.find_number(headers).map(|caller| CallClass {
                 caller: StageIndex(caller),
                 began: now,
@@ -101,6 +105,9 @@ impl QueueClass {
             && !Fact::Key.is_in(headers)
         {
             Fact::Key.append(key, &mut added);
+        }
+        if self.was_held && !Fact::Held.is_in(headers) {
+            Fact::Held.append("", &mut added);
         }
         if let Some(call) = self.call {
             Fact::Caller.append(call.caller.0, &mut added);

@@ -30,6 +30,8 @@ pub enum Fact {
     Caller,
     /// The caller's request has called the same stage before.
     FollowUp,
+    /// The request has waited for the start of its pipeline.
+    Held,
     /// Asks which replica responds. A value [pins](super::pin::Pin) the request to a replica.
     Replica,
     /// The only process that may get the request, and the [scope](super::pin::scope) of the route.
@@ -59,6 +61,7 @@ impl Fact {
             Self::Exception => "@exception",
             Self::Caller => "@caller",
             Self::FollowUp => "@follow-up",
+            Self::Held => "@held",
             Self::Replica => "@replica",
             Self::Session => "@session",
             Self::CheckCrash => "@check-crash",
@@ -127,7 +130,7 @@ mod tests {
     use super::*;
 
     /// The lines as earlier releases write and read them.
-    const LINES: [(Fact, &str, &str); 13] = [
+    const LINES: [(Fact, &str, &str); 14] = [
         (Fact::Method, "GET", "@method:GET\n"),
         (Fact::Query, "a=b:c", "@query:a=b:c\n"),
         (Fact::Path, "/v1", "@path:/v1\n"),
@@ -138,6 +141,7 @@ mod tests {
         (Fact::Exception, "", "@exception:\n"),
         (Fact::Caller, "2", "@caller:2\n"),
         (Fact::FollowUp, "", "@follow-up:\n"),
+        (Fact::Held, "", "@held:\n"),
         (Fact::Replica, "3 node", "@replica:3 node\n"),
         (Fact::Session, "7-0-2 app", "@session:7-0-2 app\n"),
         (Fact::CheckCrash, "", "@check-crash:\n"),

@@ -167,9 +167,14 @@ fn an_origin_crosses_a_link_wherever_its_lines_stand() {
         is_likely_bad: true,
         ..repeat
     };
+    let held = QueueClass {
+        was_held: true,
+        ..QueueClass::default()
+    };
     for class in [
         QueueClass::default(),
         QueueClass::JOB,
+        held,
         repeat,
         likely_bad,
         QueueClass::client(Some("a")),

@@ -146,6 +146,11 @@ impl Turns {
         self.items > 0
     }
 
+    /// Returns whether `forward` has got none of its items so far.
+    pub(super) fn is_waiting(&self) -> bool {
+        !self.has_started || (self.is_only_decoded && !self.is_running())
+    }
+
     /// Returns the state after the current turn, which has this duration and this number of items from all batches.
     pub(super) fn after(mut self, duration: Duration, all_items: u32) -> Self {
         let items = std::mem::take(&mut self.items);

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mosec_dispatch::credit;
+use mosec_dispatch::queue::QueueTimeout;
 use mosec_shm_ring::now_micros;
 use tokio::time::Instant;
 
@@ -34,6 +35,7 @@ impl Worker {
                 self.report_starts(Instant::now());
                 pool.move_waiting(self, now_micros());
                 pool.move_lists(self, Instant::now());
+                pool.reject_overdue_in(self, Instant::now());
             }
         }
     }
@@ -96,6 +98,29 @@ impl Worker {
                 taken.push((requests, batch.place.clone()));
             }
         }
+        self.channel.cancel(cancelled);
+        taken
+    }
+
+    /// Takes back the requests that have waited for `timeout` in a batch without a call of `forward`. The process skips them.
+    pub(crate) fn take_overdue(&self, timeout: QueueTimeout, now: Instant) -> Vec<QueuedRequest> {
+        let mut state = self.state.lock();
+        let waiting = state.batches.iter().filter(|batch| batch.turns.is_waiting());
+        let requests = waiting.flat_map(|batch| batch.requests.iter().flatten());
+        let rejects = timeout.rejects_among(requests.map(|queued| queued.request.class).collect());
+        let mut taken = Vec::new();
+        let mut cancelled = Vec::new();
+        for batch in state.batches.iter_mut().filter(|batch| batch.turns.is_waiting()) {
+            for (item, slot) in (0..).zip(&mut batch.requests) {
+                if let Some(queued) = slot.take_if(|queued| rejects(&queued.request, now - queued.queued_at))
+                {
+                    taken.push(queued);
+                    cancelled.push((batch.number, item));
+                    batch.not_run += 1;
+                }
+            }
+        }
+        drop(state);
         self.channel.cancel(cancelled);
         taken
     }

@@ -1,5 +1,6 @@
 """A generator, and stages that can run before it or call others."""
 
+import asyncio
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -44,8 +45,17 @@ class Relay(Worker):
         return await self.callee(data)
 
 
+class Gather(Relay):
+    async def forward(self, data: dict[str, Any]) -> Any:
+        return await asyncio.gather(*(self.callee(data) for _ in range(4)))
+
+
 class Hold(Worker):
-    """Creates the file `started`, and responds when the file `until` exists."""
+    """Creates the file `started`, and responds when the file `until` exists. It does not start while `pause` exists."""
+
+    def __init__(self, pause: str | None = None) -> None:
+        while pause and Path(pause).exists():
+            time.sleep(0.01)
 
     def forward(self, data: dict[str, Any]) -> dict[str, Any]:
         Path(data["started"]).touch()

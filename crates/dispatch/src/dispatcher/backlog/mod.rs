@@ -52,7 +52,7 @@ pub(crate) struct UpstreamBacklog {
 impl UpstreamBacklog {
     pub(crate) fn new(config: &StageConfig) -> Self {
         Self {
-            waiting: Queue::new(config.has_fair_keys),
+            waiting: Queue::new(config.has_fair_keys).with_timeout(config.queue_timeout),
             capacity: config.capacity,
             // One batch is enough, because more wait at the nodes.
             max_surplus: if config.paces_earlier_stages {
@@ -249,6 +249,12 @@ impl UpstreamBacklog {
         let mut expired = self.extract_returned(|request| !request.is_live(now));
         expired.extend(self.waiting.remove_expired(now));
         expired
+    }
+
+    /// As in [`Queue::remove_overdue`].
+    pub(crate) fn remove_overdue(&mut self, now: Instant) -> Vec<Request> {
+        self.ids = None;
+        self.waiting.remove_overdue(|request| now - request.arrived)
     }
 
     /// Removes the requests and retries for which `condition` is true.

@@ -94,6 +94,7 @@ pub struct Queue<T> {
     has_turns: bool,
     /// Set if the stage has `fair_keys`.
     open: Option<OpenCounts>,
+    timeout: Option<QueueTimeout>,
     /// When the queue was last empty.
     busy_since: Option<Instant>,
     /// Number of batches since then.
@@ -131,6 +132,7 @@ impl<T> Default for Queue<T> {
             has_jobs_upstream: false,
             has_turns: false,
             open: None,
+            timeout: None,
             busy_since: None,
             batches: 0,
             batch_size: 0,
@@ -469,11 +471,15 @@ impl<T: Queued> Queue<T> {
     /// Returns whether the queue, at its rate so far, needs more time than a new request has. Waiting for the first losses
     /// would also cost the requests of other keys.
     fn is_too_long(&self, deadline: Instant, now: Instant) -> bool {
+        let limit = self
+            .timeout
+            .map_or(Duration::MAX, QueueTimeout::longest_wait_in_order);
+        let time_left = limit.min(deadline - now);
         self.busy_since.is_some_and(|since| {
             // The estimate is generous: it assumes full batches, and includes the one that is due next.
             let served = u128::from(self.batches + 1) * self.batch_size as u128;
             self.batches > 1
-                && self.clients() as u128 * (now - since).as_nanos() > served * (deadline - now).as_nanos()
+                && self.clients() as u128 * (now - since).as_nanos() > served * time_left.as_nanos()
         })
     }
 

@@ -1,6 +1,7 @@
 //! The order of the queue, with a clock that the tests move.
 
 mod fair_keys;
+mod timeout;
 
 use bytes::Bytes;
 use mosec_types::spec::Batching;
