@@ -33,11 +33,12 @@ _SHAPES = (
 )
 
 PARTS = {
+    # Single rounds vary by a quarter.
     "model": Part(
         f"{_EMBEDDINGS} single --litserve {{models}}/bin/python --mosec {_REFERENCE} "
         "--model-batch-sizes 4 --peer-batch-sizes 1",
-        560,
-        "--rounds 3",
+        1000,
+        "--rounds 5",
         "--servers embedded --rounds 1",
     ),
     "overload": Part(
