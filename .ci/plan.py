@@ -13,7 +13,7 @@ FETCH_ADVISORIES = "target/tools-venv/bin/cargo-deny --log-level off fetch db"
 # Only `--all` runs these. They test the product in or beside other software, and would take a slow machine with two
 # cores past 90 minutes.
 EXTRA_STEPS = {
-    *("install-docker-full", "test-compose", "install-kubernetes", "test-kubernetes"),
+    *("install-docker-full", "test-compose", "test-containers", "install-kubernetes", "test-kubernetes"),
     *("test-portable", "test-recipes", "test-clients", "test-web", "test-hosts", "check-macos"),
 }
 # `--all` omits these, because their full forms include them.
